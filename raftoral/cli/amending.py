@@ -17,6 +17,7 @@ from raftoral.cli.options import (
     signature_of,
     tell,
 )
+from raftoral.formats import OLDEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,9 +38,9 @@ def amend(
 ) -> None:
     """Correct the code of a deployed version.
 
-    Its parked runs then continue. The new code must fit the history of every live run of the version.
-    If it does not fit one of them, the command shows the difference and changes nothing. For Python
-    workflows, restart the nodes with the new code too, before or after this.
+    Its parked runs then continue. Live runs that do not fit a new `.rwf` text keep the old one, and are
+    listed. A process has only one code for a Python version, so that must fit every live run, or nothing
+    is changed; restart the nodes with it, before or after this.
     """
     pairs = list(_read(file))
     with client(node) as http:
@@ -76,18 +77,22 @@ def _read(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definiti
 
 
 def _compared(http: Client, code: Any, definition: Definition, *, other_undo: bool) -> int:
-    """Return how many live runs a version has; exit if the code does not repeat one of them."""
+    """Return how many live runs fit the code; exit if one does not, and cannot keep its old code."""
     from raftoral.cli.fitting import live_histories, shapes
 
     histories = live_histories(http, definition.name, definition.version)
     found = shapes(histories, code, other_undo=other_undo)
     live = sum(one.runs for one in found)
     unfit = [one for one in found if one.misfit]
-    if unfit:
+    may_stay = definition.kind == "rwf" and http.status().format > OLDEST
+    if may_stay and not any(one.other_undo for one in unfit):
+        for one in unfit:
+            print(f"  keep the old code: {one.line()}")
+    elif unfit:
         tell(f"run {unfit[0].example} does not fit the new code:")
         tell("\n".join(f"  {line}".rstrip() for line in unfit[0].misfit))
         fail(
             f"{sum(one.runs for one in unfit)} of {live} live runs of {definition} do not fit the new code, "
             "so nothing is changed; deploy it as a new version for new runs"
         )
-    return live
+    return live - sum(one.runs for one in unfit)

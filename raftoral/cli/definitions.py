@@ -21,6 +21,7 @@ from raftoral.cli.options import (
     signature_of,
     tell,
 )
+from raftoral.formats import OLDEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -113,6 +114,8 @@ def deploy(
             print(line)
         wrong = any(report.wrong for report in reports)
         views: Sequence[DefinitionView] = ()
+        if len(new) > 1 and not wrong and http.status().format == OLDEST:
+            tell("until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none")
         if confirm and new and not wrong and not dry_run:
             typer.confirm("Deploy this?", abort=True, err=True)
         if not wrong and not dry_run:
@@ -218,6 +221,10 @@ def _checked(
         return report
     fits = shapes(live_histories(http, definition.name, sample=sample), code, other_undo=breaking)
     report.shapes.extend(fits)
+    if any(one.other_undo for one in fits):
+        report.wrong.append(
+            "live runs have steps that it would undo in another way; if the change is meant, add --breaking"
+        )
     unfit = sum(one.runs for one in fits if one.misfit)
     if unfit and all_runs:
         report.wrong.append(

@@ -29,6 +29,7 @@ class Shape(NamedTuple):
     """Live runs that have come to the same step on the same way; ``example`` is the id of one.
 
     ``misfit`` says where the code leaves that run's history, as lines; empty if it repeats it.
+    With ``other_undo`` it repeats it, but would undo a completed step in another way.
     """
 
     version: int
@@ -36,6 +37,7 @@ class Shape(NamedTuple):
     runs: int
     steps: int
     misfit: list[str]
+    other_undo: bool = False
 
     def line(self) -> str:
         """Return what people read: which runs, and where the code leaves their history."""
@@ -86,8 +88,11 @@ def live_histories(
             yield http.history(group[0].id), len(group)
         except (ResultExpired, UnknownRun):
             continue  # It has ended and was forgotten meanwhile.
-    if (took := time.monotonic() - began) > SAID_ABOVE_S:
-        tell(f"{len(alike):,} of {len(runs):,} live runs of {name} were replayed in {took:.0f} s")
+    took = time.monotonic() - began
+    if len(alike) < len(runs):
+        tell(f"only one run of each shape was read: {len(alike):,} of {len(runs):,} live runs of {name}")
+    elif took > SAID_ABOVE_S:
+        tell(f"{len(runs):,} live runs of {name} were replayed in {took:.0f} s")
 
 
 def shapes(
@@ -104,16 +109,16 @@ def shapes(
     found: dict[Hashable, Shape] = {}
     watchdog = Watchdog(LONGEST_S)
     watchdog.start()
-    for history, runs in histories:
-        wrong = misfit(history, code, watchdog)
-        events = map(decode, history.events)
-        way = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
-        key = history.version, way, not wrong
-        known = found.get(key)
-        if known is None:
-            if not wrong and not other_undo:
-                wrong = [*filter(None, [undo_differs(history, code)])]
-            known = Shape(history.version, history.run_id, 0, len(way), wrong)
-        found[key] = known._replace(runs=known.runs + runs)
-    watchdog.stop()
+    try:
+        for history, runs in histories:
+            wrong = misfit(history, code, watchdog)
+            undo = "" if wrong or other_undo else undo_differs(history, code)
+            events = map(decode, history.events)
+            way = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
+            key = history.version, way, not wrong, undo
+            first = Shape(history.version, history.run_id, 0, len(way), [undo] if undo else wrong, bool(undo))
+            known = found.get(key, first)
+            found[key] = known._replace(runs=known.runs + runs)
+    finally:
+        watchdog.stop()
     return sorted(found.values(), key=lambda one: (not one.misfit, -one.runs, one.example))

@@ -61,6 +61,7 @@ Attributes = Annotated[
     list[str] | None,
     typer.Option(
         "--attr",
+        "--where",
         metavar="CELL=JSON",
         help="Only runs where this searchable cell has this value (repeatable).",
     ),

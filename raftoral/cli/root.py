@@ -30,6 +30,7 @@ _COMMANDS: Final = {
     ),
     "deploy": ("definitions.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
     "versions": ("versions.app", "List the versions of workflows, or go back to one."),
+    "migrate": ("versions.migrate", "Move live runs to another version that fits."),
     "amend": ("amending.amend", "Correct the code of a deployed version."),
     "run": ("runs.run", "Start a run."),
     "list": ("runs.list_", "List runs, newest first."),

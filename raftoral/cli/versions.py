@@ -162,7 +162,6 @@ def remove(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     print(f"{version} is removed; no other code can get its number")
 
 
-@app.command()
 def migrate(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The workflow.")],
     old: Annotated[int, typer.Option("--from", min=1, metavar="VERSION")],

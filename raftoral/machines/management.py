@@ -602,7 +602,8 @@ def _amend(
     txn: Transaction, index: Index, data: bytes, instead_of: str
 ) -> tuple[Result, Sequence[Event]]:
     definition = _definition(data)
-    changed, refusal = catalog.amend(txn, definition, instead_of)
+    keep = cluster_format(txn) > OLDEST  # The first release keeps no revisions.
+    changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
     if refusal:
         return ["refused", "definition_refused", refusal], ()
     return ["ok", changed, index], (Amended(definition),) if changed else ()

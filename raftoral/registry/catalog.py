@@ -4,6 +4,9 @@ Versions of a workflow only grow, and the code of one never changes. New runs ta
 *active*. A Python version is a *draft* until enough nodes have its code. One that is *retiring* takes no new runs, and its runs go on; so going back to version 1 is to retire
 version 2. One that is *removed* has no code any more, but its number is never given to other code.
 
+A correction (`amend`) adds a *revision* to a version. The earlier revisions of a `.rwf` version are kept, because runs
+stay on them until their owners have compared them with the new code, and histories are shown with them.
+
 Pure state: no clock, no I/O. A refusal is a value, since every node must end in the same state.
 """
 
@@ -50,7 +53,7 @@ class Standing(NamedTuple):
 
 
 def _key(name: str, version: int, kind: bytes = b"d") -> bytes:
-    """Return the key of a version's definition, or with ``s`` of its standing."""
+    """Return the key of a version's definition, with ``s`` of its standing, with ``r`` of its revisions."""
     return kind + b"/" + name.encode() + b"/" + version.to_bytes(4, "big")
 
 
@@ -60,6 +63,15 @@ def find(reader: Reader, name: str, version: int) -> Definition | None:
         return None
     data = reader.get(_key(name, version))
     return None if data is None else Definition.decode(data)
+
+
+def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Definition | None:
+    """Return the code for a run that is pinned to this meaning: its own revision if that is kept, else the newest."""
+    newest = find(reader, name, version)
+    if newest is None or newest.meaning_hash == meaning_hash:
+        return newest
+    data = reader.get(_key(name, version, b"r") + meaning_hash.encode())
+    return newest if data is None else Definition.decode(data)
 
 
 def standing(reader: Reader, name: str, version: int) -> Standing:
@@ -228,16 +240,18 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
         if old.state == ACTIVE:
             return f"{definition} takes new runs; retire it first"
         txn.delete(_key(name, version))
+        for meaning in definition.amends:
+            txn.delete(_key(name, version, b"r") + meaning.encode())
         new = new._replace(meaning_hash=definition.meaning_hash)
     _put_standing(txn, name, version, new)
     return ""
 
 
-def amend(txn: Transaction, new: Definition, instead_of: str) -> tuple[bool, str]:
+def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> tuple[bool, str]:
     """Put other code under a version that is deployed; return as `add` does.
 
     ``instead_of`` is the meaning that it had when the histories of its runs were compared with
-    ``new``; runs that are pinned to it go on with the new code.
+    ``new``. With ``keep`` the old `.rwf` code stays as a revision; Python code is only in the processes.
     """
     unfit = _unfit(new)
     known = find(txn, new.name, new.version)
@@ -247,6 +261,8 @@ def amend(txn: Transaction, new: Definition, instead_of: str) -> tuple[bool, str
         return False, ""
     if known.meaning_hash != instead_of:
         return False, f"{new} was amended meanwhile; compare its runs with your code once more"
+    if keep and known.kind == "rwf":
+        txn.put(_key(new.name, new.version, b"r") + instead_of.encode(), known.encode())
     amended = replace(new, amends=(*known.amends, known.meaning_hash))
     txn.put(_key(new.name, new.version), amended.encode())
     return True, ""

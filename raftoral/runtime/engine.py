@@ -22,9 +22,10 @@ from raftoral.errors import (
     Unavailable,
     UsageError,
 )
+from raftoral.formats import OLDEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
-from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, NodeId
+from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId
 from raftoral.machines import management
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
@@ -420,19 +421,30 @@ class Engine:
                 self._look_for_the_end()
             for executor in self.executors.values():
                 executor.catalog_changed()
-            if any(isinstance(event, management.Amended) for event in events):
-                # Runs that stood still may go on with the new code, here or on another node.
-                asyncio.get_running_loop().call_soon(self.application_changed)
+            for event in events:
+                if isinstance(event, management.Amended):
+                    asyncio.get_running_loop().call_soon(self._amended, event.definition.kind)
             return
         told = cast("Sequence[execution.Event]", events)
         self.executors[group].applied(told)
         self.services.applied(group, told)
+
+    def _amended(self, kind: str) -> None:
+        """Let runs go on with corrected code. Running attempts stay, if the old code is kept for them."""
+        topology = self.host.groups[MANAGEMENT].state
+        is_kept = kind == "rwf" and management.cluster_format(topology) > OLDEST
+        if not is_kept or any(each.owners()[NOBODY] for each in self.executors.values()):
+            self.application_changed()  # Only this gives owners to runs that have none.
+        for executor in self.executors.values():
+            executor.amended()
 
     def _replaced(self, group: GroupId, _index: Index) -> None:
         """A snapshot replaced the group's state: begin again from it."""
         if group == MANAGEMENT:
             self.transport.names_changed()
             self._look_for_the_end()
+            for executor in self.executors.values():
+                executor.amended()  # The snapshot may hold corrections.
         if group in self.executors:
             self.executors[group].load()
             self.services.replaced(group)

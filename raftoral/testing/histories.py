@@ -133,7 +133,7 @@ def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
         ir = code.ir
 
         def begin_rwf(started: RunStarted) -> Body:
-            return language.start(ir, started.input)
+            return language.start(ir, started.input, started)
 
         return begin_rwf
     workflow = code

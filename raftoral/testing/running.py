@@ -21,6 +21,7 @@ from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
+from raftoral.registry.files import beside
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
@@ -150,7 +151,7 @@ def rwf(path: str | Path, name: str = "") -> Definition:
         source = Source.from_bytes(str(path), Path(path).read_bytes())
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
-    compiled = compile_source(source)
+    compiled = compile_source(source, beside(Path(path)))
     if compiled.has_errors:
         report = render_all(compiled.diagnostics, compiled.source).rstrip()
         raise UsageError(f"{path} does not compile\n{report}")

@@ -39,6 +39,7 @@ COMMANDS = [
     "lsp",
     "deploy",
     "versions",
+    "migrate",
     "amend",
     "run",
     "list",

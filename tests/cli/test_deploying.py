@@ -12,6 +12,7 @@ from raftoral import BlockingNode, Registry
 from raftoral.cli import main
 from raftoral.errors import DefinitionRefused, InvalidInput, RunConflict, UsageError
 from raftoral.testing import World, rwf
+from raftoral.testing.histories import misfit
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -164,12 +165,12 @@ def test_live_runs_move_to_a_version_that_fits_them(
     node.start_run("order", ["o-3"], id="o-3")
     later = SECOND.replace("  await go\n", '  checkpoint status = "reserved"\n  await go\n')
     node.deploy(later.replace("return payment", 'return "{payment}, {status}"'))
-    move = ["versions", "migrate", "order", "--from", "1", "--to", "2"]
+    move = ["migrate", "order", "--from", "1", "--to", "2"]
     assert main(move) == 0
     assert "2 runs go on with order@2, 0 stay" in capsys.readouterr().out
     node.signal("o-1", "go")
     assert node.wait("o-1").result == "O-1, reserved"
-    assert main(["versions", "migrate", "order", "--from", "2", "--to", "1"]) == 1
+    assert main(["migrate", "order", "--from", "2", "--to", "1"]) == 1
     shown = capsys.readouterr().out
     assert "run o-3 does not fit order version 1: " in shown
     assert "0 runs go on with order@1, 1 stay" in shown
@@ -307,15 +308,48 @@ workflow pay version 1 (id: string) -> string {
     while len(node.history("p-1").events) < 2:
         time.sleep(0.01)
     new = text.replace("version 1", "version 2").replace(" compensate stock.reserve(id)", "")
-    assert deployed(tmp_path, new, options=("--require", "all")) == 1
+    assert deployed(tmp_path, new) == 1
     shown = capsys.readouterr().out
     assert "step `payment` is done, and the new code would undo it no more" in shown
-    assert deployed(tmp_path, new) == 0
-    move = ["versions", "migrate", "pay", "--from", "1", "--to", "2"]
+    assert deployed(tmp_path, new, options=("--breaking",)) == 0
+    move = ["migrate", "pay", "--from", "1", "--to", "2"]
     assert main(move) == 1
     assert "would undo it no more" in capsys.readouterr().out
     assert main([*move, "--other-undo"]) == 0
     assert node.show("p-1").version == 2
+    assert "version 2" in node.history("p-1").source, "its history comes with the code of now"
+
+
+def test_a_correction_moves_the_runs_that_fit_and_the_others_keep_their_code(
+    node: BlockingNode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """No run is parked by a correction, and each history is shown with the code that made it."""
+    file = tmp_path / "order.rwf"
+    file.write_text(
+        ORDER.replace("stock.reserve(id)", 'stock.reserve(if id == "o-2" then "x" else id)').replace(
+            "payments.charge(id)", 'payments.charge("{id} new")'
+        )
+    )
+    assert main(["amend", str(file)]) == 0
+    assert "keep the old code: 1 run of version 1, 2 events, such as o-2" in capsys.readouterr().out
+    for each, result in (("o-1", "O-1 NEW"), ("o-2", "O-2")):
+        node.signal(each, "go")
+        assert node.wait(each, 10).result == result
+        assert not misfit(node.history(each))
+
+
+def test_code_that_reads_its_own_start_is_replayed_with_it(node: BlockingNode) -> None:
+    """The check gives the code all that a node gives it."""
+    node.deploy("workflow w version 1 () { checkpoint since = self.started }")
+    node.run("w", id="w")
+    assert not misfit(node.history("w"))
+
+
+def test_a_file_with_imports_can_be_replayed_on(tmp_path: Path) -> None:
+    """Imports are looked for beside the file."""
+    (tmp_path / "t.rwf").write_text("const ONE = 1")
+    (tmp_path / "w.rwf").write_text('import "t.rwf" as t workflow w version 1 () -> int { return t.ONE }')
+    assert rwf(tmp_path / "w.rwf").name == "w"
 
 
 # ------------------------------------------------------------------ who may deploy

@@ -115,6 +115,8 @@ class Port:
         """Return the definition of a run: versions stay as they are here."""
         return self.definition(run), Index(0)
 
+    last_revision = newest
+
     def definition(self, run: runs.Run) -> Definition | None:
         """Return a definition in name only."""
         if run.name in self._cluster.unknown_here:

@@ -11,7 +11,7 @@ import pytest
 from tests.bench.processes import Cluster
 from tests.runtime import limited
 
-RUNS = 200
+RUNS = 600
 
 
 def set_concurrency(cluster: Cluster, limit: int) -> None:

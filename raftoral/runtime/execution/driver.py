@@ -75,6 +75,8 @@ class Live:
     permits: dict[str, Permit] = field(default_factory=dict)
     cut: bool = False
     """Whether an attempt ended without an outcome: the next one is another one for its activity."""
+    unfit: str = ""
+    """The meaning of a correction that its history does not fit."""
 
     def give_up(self, path: str) -> None:
         """Cancel the attempt of a step, or its waiting for a permit.

@@ -132,6 +132,8 @@ class Executor:
         self._slow: Counter[RunId] = Counter()
         """How often a step of each run was stopped because it computed too long."""
         self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
+        self._revisions: dict[str, tuple[Definition | None, Index]] = {}
+        """The newest revision for each meaning that runs have."""
         self._published = False
         self._stops = False
         self._closed = False
@@ -144,6 +146,7 @@ class Executor:
         """
         self._drop_all()
         self._definitions.clear()
+        self._revisions.clear()
         self._published = self._published or self._port.published()
         for run_id, owner in runs.live_owners(self._port.reader):
             self.asleep[run_id] = _asleep(owner)
@@ -469,7 +472,7 @@ class Executor:
             live = self._awaken(run_id)
         else:
             self.live.move_to_end(run_id)
-        if self._published and not self._chooses_version(live):
+        if self._published and not self._chooses_version(live) and not self._takes_correction(live):
             self._driver.act(live)
 
     def _chooses_version(self, live: Live) -> bool:
@@ -487,6 +490,29 @@ class Executor:
                 newest = live.definition
             # What does not come through is tried again, at the latest by the next owner.
             self._driver.migrate(live, newest, index).add_done_callback(lambda f: f.exception())
+        return True
+
+    def amended(self) -> None:
+        """Compare the runs of this node with the corrected code of their versions."""
+        self._revisions.clear()
+        self._look_at_own()
+        self._work_soon()
+
+    def _takes_correction(self, live: Live) -> bool:
+        """Move a run to the newest revision of its version, as soon as it is idle and if it fits."""
+        run, own = live.core.run, live.definition
+        if run.owner != self._node or own is None:
+            return False
+        if own.meaning_hash not in self._revisions:
+            self._revisions[own.meaning_hash] = self._port.last_revision(run)
+        new, index = self._revisions[own.meaning_hash]
+        if new is None or new.meaning_hash in (own.meaning_hash, live.unfit) or not live.core.idle():
+            return False
+        if why := self._loader.missing(new) or self._unfit(live, new, other_undo=True):
+            log.warning("run %s stays on the code that %s had before: %s", run.id, new, why)
+            live.unfit = new.meaning_hash
+            return False
+        self._driver.migrate(live, new, index).add_done_callback(lambda f: f.exception())
         return True
 
     def _attempted(self, run_ids: list[RunId]) -> None:

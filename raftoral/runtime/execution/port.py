@@ -75,6 +75,10 @@ class Port(Protocol):
         """Return what a new run would take, None for nothing, and the index of group 0 that knew it."""
         ...
 
+    def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
+        """Return the newest code of the run's own version, like `newest`."""
+        ...
+
 
 class GroupPort:
     """`Port` over the host of a node."""
@@ -131,7 +135,8 @@ class GroupPort:
 
     def definition(self, run: Run) -> Definition | None:
         """Return the definition that the run is pinned to; None while the registry is behind."""
-        found = catalog.find(self._host.groups[MANAGEMENT].state, run.name, run.version)
+        registry = self._host.groups[MANAGEMENT].state
+        found = catalog.revision(registry, run.name, run.version, run.meaning_hash)
         if found is not None and found.runs(run.meaning_hash):
             return found
         if self._host.groups[MANAGEMENT].store.applied < run.catalog_index:
@@ -145,3 +150,8 @@ class GroupPort:
         """Return what a new run would take, and the index of group 0 that knew it."""
         zero = self._host.groups[MANAGEMENT]
         return catalog.for_new_runs(zero.state, run.name, run.id), zero.store.applied
+
+    def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
+        """Return the newest code of the run's own version, and the index of group 0 that knew it."""
+        zero = self._host.groups[MANAGEMENT]
+        return catalog.find(zero.state, run.name, run.version), zero.store.applied

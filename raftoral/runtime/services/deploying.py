@@ -23,6 +23,7 @@ from raftoral.runtime.views import DefinitionView
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader
+    from raftoral.machines.runs import Run
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.services.edits import Edits
     from raftoral.runtime.services.routing import Routing
@@ -145,9 +146,14 @@ class Deploying:
             *{each.name: each for each in catalog.all_definitions(self._routing.topology)}.values()
         ]
 
-    def known(self, name: str, version: int) -> Definition | None:
-        """Return a definition if this node knows it already."""
-        return catalog.find(self._routing.topology, name, version)
+    def known(self, name: str, version: int, meaning_hash: str) -> Definition | None:
+        """Return a revision of a definition if this node knows it already."""
+        return catalog.revision(self._routing.topology, name, version, meaning_hash)
+
+    async def of_run(self, run: Run) -> Definition:
+        """Return the code that a run goes on with."""
+        found = self.known(run.name, run.version, run.meaning_hash)
+        return found or await self.find(run.name, run.version)
 
     async def find(self, name: str, version: int | None, run_id: str = "") -> Definition:
         """Return a deployed definition; without a version the one that a new run with that id takes."""

@@ -1,7 +1,7 @@
 """Development: other code takes the place of what is deployed under the same version.
 
 Owns what a developer has to know of that: what changed, which live runs continue with the new code, and
-which do not fit it. Those are parked until an edit fits them. A node does this only while it is alone, so
+which do not fit it. Those keep their `.rwf` code, or are parked until Python code fits them. A node does this only while it is alone, so
 that it never changes the code of a real cluster.
 """
 
@@ -46,7 +46,8 @@ class Edit(NamedTuple):
             text += f"; live runs that continue with it: {len(self.fit)}"
         if self.unfit:
             named = ", ".join(self.unfit[:NAMED_MAX]) + ", ..." * (len(self.unfit) > NAMED_MAX)
-            text += f"; live runs that wait for code that fits them: {named}"
+            do = "keep the old code" if self.old.kind == "rwf" else "wait for code that fits them"
+            text += f"; live runs that {do}: {named}"
         log.log(logging.WARNING if self.unfit else logging.INFO, "%s", text)
 
 

@@ -98,12 +98,14 @@ class Histories:
         events = [*map(without_secrets, _events(state, run, generation))]
         started = decode(events[0])
         assert isinstance(started, RunStarted), "a history begins with the start"
+        # The run may have moved to other code since it began.
+        code = run if generation in (None, run.generation) else started
         return self._with_source(
             HistoryView(
                 run.id,
                 started.name,
-                started.version,
-                started.meaning_hash,
+                code.version,
+                code.meaning_hash,
                 self._routing.node,
                 events,
                 [*runs.times(state, chosen, generation=started.generation)],
@@ -113,7 +115,7 @@ class Histories:
 
     def _with_source(self, view: HistoryView) -> HistoryView:
         """Add the definition, which every node has."""
-        definition = self._definitions.known(view.name, view.version)
+        definition = self._definitions.known(view.name, view.version, view.meaning_hash)
         if definition is None:
             return view
         return replace(view, kind=definition.kind, source=definition.source, ir=definition.ir)

@@ -75,7 +75,7 @@ class Queries:
         run = await find(group, run_id)
         if run.behind == "":
             await self._lookup.first_cells(group, run_id)
-        definition = await self._definitions.find(run.name, run.version)
+        definition = await self._definitions.of_run(run)
         cells = self._cells(group, run_id)
         try:
             with self._watchdog:

@@ -233,7 +233,7 @@ class Requests:
         self, group: GroupId, run_id: RunId, noun: str, name: str, payload: Value
     ) -> Value:
         run = await self._lookup.find(group, run_id)
-        definition = await self._starts.definitions.find(run.name, run.version)
+        definition = await self._starts.definitions.of_run(run)
         return self._starts.loader.checked_mail(definition, noun, name, payload)
 
     async def _serve_check(self, run_id: str, noun: str, name: str, payload: Value) -> Value:
