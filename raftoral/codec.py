@@ -69,7 +69,7 @@ def pack(
     place, and `LimitExceeded` above 256 KiB. ``names`` are how the items of a list are called.
     """
     try:
-        data = cast(bytes, _pack(_canonical(value, 0, floats)))
+        data = cast("bytes", _pack(_canonical(value, 0, floats)))
     except _Unfit as unfit:
         raise InvalidInput(f"{_at(unfit.place, names)} {unfit}") from None
     except UnicodeEncodeError as error:
@@ -113,7 +113,7 @@ def unpack_trusted(data: bytes) -> Value:
         )
     except (ValueError, InvalidOperation, OverflowError, msgpack.UnpackException) as error:
         raise CorruptionError(f"these bytes hold no stored value: {error}") from None
-    return cast(Value, value)
+    return cast("Value", value)
 
 
 def unpack_first(data: bytes, count: int) -> list[Any]:

@@ -450,9 +450,9 @@ async def read_body(request: Request, kind: type[T]) -> T:
     body = _exact(bytes(chunks)) if is_exact(request, "content-type") else from_json(bytes(chunks))
     if not isinstance(body, dict):
         raise InvalidInput("the body must be a JSON object")
-    known = {f.name for f in fields(cast(Any, kind))}
+    known = {f.name for f in fields(cast("Any", kind))}
     if unknown := sorted(body.keys() - known):
         raise InvalidInput(
             f"unknown field {unknown[0]!r:.60}; the known ones are: {', '.join(sorted(known)) or 'none'}"
         )
-    return cast(T, from_plain(body, kind))
+    return cast("T", from_plain(body, kind))

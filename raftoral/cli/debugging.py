@@ -1,53 +1,177 @@
-"""`repl` and `demo`: two programs that the other commands do not need."""
+"""`repl`, `debug` and `dap` start the debugger; `demo` is a program of its own too."""
 
 from __future__ import annotations
 
 import os
-from typing import Annotated
+import sys
+from contextlib import contextmanager, redirect_stdout
+from enum import Enum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, Url
+from raftoral.cli.options import DEFAULT_URL, Url, refuse, tell
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral_repl.app import Checked
+    from raftoral_repl.session import Session
+
+_TARGET = typer.Argument(
+    metavar="FILE|RUN",
+    help="An exported history (.rhx), a `.rwf` file with a test, or the id of a run.",
+)
+On = Annotated[
+    str | None, typer.Option("--on", metavar="FILE|vN", help="Other code to replay it on.")
+]
+App = Annotated[
+    str | None,
+    typer.Option(
+        "--app", metavar="FILE.py[:NAME]", help="Where Python workflows and activities are."
+    ),
+]
+
+
+class Format(Enum):
+    """How the outcome of a script is printed."""
+
+    TEXT = "text"
+    TAP = "tap"
+    JSON = "json"
+    JUNIT = "junit"
+
+
+@contextmanager
+def _session(node: str, app: str | None) -> Iterator[Session]:
+    from raftoral_repl.opening import Cluster, Sources
+    from raftoral_repl.session import Session
+
+    session = Session(Sources(Cluster(node), app))
+    try:
+        yield session
+    finally:
+        session.sources.cluster.close()
 
 
 def repl(
-    context: typer.Context,
-    target: Annotated[
-        str | None,
-        typer.Argument(metavar="FILE|RUN", help="A `.rwf` or `.rhx` file, or the id of a run."),
-    ] = None,
-    history: Annotated[
-        str | None,
-        typer.Option(
-            "--history", metavar="FILE.rhx|RUN", help="What to step through on a `.rwf` file."
-        ),
-    ] = None,
+    target: Annotated[str | None, _TARGET] = None,
+    on: On = None,
+    app: App = None,
     generation: Annotated[
         int | None,
         typer.Option(
             "--generation", min=0, metavar="N", help="An earlier one of a run that began anew."
         ),
     ] = None,
-    script: Annotated[
-        str | None, typer.Option("--script", metavar="FILE", help="Read commands from a file.")
-    ] = None,
-    app: Annotated[
-        str | None,
-        typer.Option("--app", metavar="FILE.py:NAME", help="The registry of Python workflows."),
-    ] = None,
+    demo: Annotated[
+        bool, typer.Option("--demo", help="Open a sample run; it needs nothing.")
+    ] = False,
+    lines: Annotated[
+        bool, typer.Option("--lines", help="Line by line like pdb, not the full screen.")
+    ] = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Debug a workflow or a run: step forwards and back."""
-    from raftoral_repl.__main__ import main
+    """Debug a workflow or a run: step forwards and back.
 
-    # The debugger reads the node from the environment, as every command does.
-    os.environ["RAFTORAL_NODE"] = node
-    argv = [target] if target is not None else []
-    argv += ["--history", history] if history is not None else []
-    argv += ["--generation", str(generation)] if generation is not None else []
-    argv += ["--script", script] if script is not None else []
-    argv += ["--app", app] if app is not None else []
-    raise typer.Exit(main([*argv, *context.args]))
+    Nothing that you do in it changes the cluster. Type `help` for its commands. Exit code 1: the run could not be
+    opened, and no other one was.
+    """
+    from raftoral.errors import RaftoralError
+    from raftoral_repl.app import Pipe, converse
+    from raftoral_repl.opening import DEMO
+
+    if demo and target:
+        refuse("--demo opens a run of its own; leave one of both out")
+    with _session(node, app) as session:
+        problem = ""
+        try:
+            if target or demo:
+                session.open(target or DEMO, on, generation)
+        except RaftoralError as error:
+            problem = str(error)
+        if (
+            not (sys.stdin.isatty() and sys.stdout.isatty())
+            or os.environ.get("TERM", "dumb") == "dumb"
+        ):
+            converse(session, Pipe(session, sys.stdin, echo=not sys.stdin.isatty()), problem)
+        elif lines:
+            from raftoral_repl.terminal.editor import LineMode
+
+            converse(session, LineMode(session), problem)
+        else:
+            from raftoral_repl.terminal.screen import FullScreen
+
+            with FullScreen(session) as screen:
+                converse(session, screen, problem)
+    raise typer.Exit(1 if problem and session.opened is None else 0)
+
+
+def debug(
+    target: Annotated[str, _TARGET],
+    script: Annotated[
+        str, typer.Option("--script", metavar="FILE", help="Commands of the debugger; - for stdin.")
+    ],
+    on: On = None,
+    app: App = None,
+    output: Annotated[
+        Format, typer.Option("--format", help="For people, or for CI.")
+    ] = Format.TEXT,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Run a script of the debugger, and check what it expects.
+
+    Exit code 1: an `expect` fails; 2: the code does not follow the history; 3: the script or the history is bad.
+    """
+    from raftoral.errors import RaftoralError
+    from raftoral_repl.app import BAD_SCRIPT, run_script
+
+    with _session(node, app) as session:
+        try:
+            text = (
+                sys.stdin.read() if script == "-" else Path(script).read_text(encoding="utf-8-sig")
+            )
+            session.open(target, on)
+        except (OSError, UnicodeError, RaftoralError) as error:
+            tell(
+                str(error) if isinstance(error, RaftoralError) else f"cannot read {script}: {error}"
+            )
+            raise typer.Exit(BAD_SCRIPT) from None
+        with redirect_stdout(sys.stderr):  # What the user's code prints is no part of the report.
+            done = [*run_script(session, text.splitlines())]
+    _report(script, done, output)
+    raise typer.Exit(max((each.code for each in done), default=0))
+
+
+def _report(script: str, done: list[Checked], output: Format) -> None:
+    from raftoral.cli import outcomes, render
+    from raftoral.cli.testing import Tested, Tried
+    from raftoral_repl.words import printable
+
+    if output is Format.JSON:
+        render.json([each._asdict() for each in done])
+    elif output is Format.TEXT:
+        for each in done:
+            wrong = [f"FAILED {script}:{each.line}: {each.wrong}"] * bool(each.code)
+            for line in printable([each.prompt + each.command, *each.output, *wrong]):
+                print(line.text)
+    else:
+        checks = [each for each in done if each.code or each.command.startswith("expect")]
+        tried = (
+            Tried(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code)) for c in checks
+        )
+        write = outcomes.tap if output is Format.TAP else outcomes.junit
+        print(write([Tested(script, tuple(tried))]).rstrip())
+
+
+def dap(node: Url = DEFAULT_URL) -> None:
+    """Let an editor debug a run, over standard input and output."""
+    from raftoral_repl.dap import serve
+
+    writer = sys.stdout.buffer
+    with _session(node, None) as session, redirect_stdout(sys.stderr):
+        serve(session, sys.stdin.buffer, writer)
 
 
 def demo(

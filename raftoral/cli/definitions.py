@@ -115,7 +115,9 @@ def deploy(
         wrong = any(report.wrong for report in reports)
         views: Sequence[DefinitionView] = ()
         if len(new) > 1 and not wrong and http.status().format == OLDEST:
-            tell("until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none")
+            tell(
+                "until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none"
+            )
         if confirm and new and not wrong and not dry_run:
             typer.confirm("Deploy this?", abort=True, err=True)
         if not wrong and not dry_run:

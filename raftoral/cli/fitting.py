@@ -90,7 +90,9 @@ def live_histories(
             continue  # It has ended and was forgotten meanwhile.
     took = time.monotonic() - began
     if len(alike) < len(runs):
-        tell(f"only one run of each shape was read: {len(alike):,} of {len(runs):,} live runs of {name}")
+        tell(
+            f"only one run of each shape was read: {len(alike):,} of {len(runs):,} live runs of {name}"
+        )
     elif took > SAID_ABOVE_S:
         tell(f"{len(runs):,} live runs of {name} were replayed in {took:.0f} s")
 
@@ -116,7 +118,9 @@ def shapes(
             events = map(decode, history.events)
             way = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
             key = history.version, way, not wrong, undo
-            first = Shape(history.version, history.run_id, 0, len(way), [undo] if undo else wrong, bool(undo))
+            first = Shape(
+                history.version, history.run_id, 0, len(way), [undo] if undo else wrong, bool(undo)
+            )
             known = found.get(key, first)
             found[key] = known._replace(runs=known.runs + runs)
     finally:

@@ -55,6 +55,8 @@ _COMMANDS: Final = {
     "demo": ("debugging.demo", "Kill an owner among three processes, and verify everything."),
     "version": ("cluster.version", "Show the version."),
     "repl": ("debugging.repl", "Debug a workflow or a run: step forwards and back."),
+    "debug": ("debugging.debug", "Run a script of the debugger, and check what it expects."),
+    "dap": ("debugging.dap", "Let an editor debug a run, over standard input and output."),
     "schedules": ("schedules.app", "List the schedules, or change them."),
     "queues": ("queues.app", "List the queues, or change their limits."),
     "nodes": ("nodes.app", "List the nodes of the cluster, or remove one."),
@@ -64,7 +66,6 @@ _COMMANDS: Final = {
     "restore": ("backup.restore", "Make a new cluster from a backup."),
     "recover": ("backup.recover", "Go on after the loss of a majority."),
 }
-_SETTINGS: Final = {"repl": {"allow_extra_args": True, "ignore_unknown_options": True}}
 
 
 def app_for(words: Sequence[str]) -> typer.Typer:
@@ -88,7 +89,7 @@ def app_for(words: Sequence[str]) -> typer.Typer:
             if isinstance(found, typer.Typer):
                 app.add_typer(found, name=name)
             else:
-                app.command(name, context_settings=_SETTINGS.get(name))(found)
+                app.command(name)(found)
     return app
 
 

@@ -61,6 +61,8 @@ class Tried:
     wrong: tuple[tuple[str, str], ...]
     crashes: int = 0
     faults: int = 0
+    debug: str = ""
+    """The command that opens its history."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,12 +163,16 @@ def _tried(
     from raftoral.cli import render
     from raftoral.lang.render import harmless
     from raftoral.testing import crash_trial, fault_trial
+    from raftoral.testing.failed import keep
 
     trial = verdict.trial
     wrong = [(_quoted(compiled.source, span), seen) for span, seen in verdict.wrong]
     place = _quoted(compiled.source, trial.span)
     if wrong:  # runs that are harder would say the same again
-        return Tried(trial.title, place, tuple(wrong))
+        debug = (
+            keep(trial.title, verdict.exported, compiled.source.path) if verdict.exported else ""
+        )
+        return Tried(trial.title, place, tuple(wrong), debug=debug)
     crashes, faults = [], []
     if harder.crashes:
         runs = crash_trial(trial, compiled, verdict)
@@ -216,6 +222,8 @@ def _lines(tried: Tried) -> Iterator[str]:
     for place, seen in tried.wrong:
         yield f"          {place}"
         yield from (f"            {line}".rstrip() for line in seen.splitlines())
+    if tried.debug:
+        yield f"          step through it: {tried.debug}"
 
 
 def summary(done: Sequence[Tested]) -> str:

@@ -448,7 +448,7 @@ def _encoded(definitions: list[Definition]) -> list[str]:
 
 
 def _view(answer: object, kind: type[T]) -> T:
-    return cast(T, from_plain(answer, kind))
+    return cast("T", from_plain(answer, kind))
 
 
 def _views(answer: dict[str, Any], name: str, kind: type[T]) -> list[T]:

@@ -50,7 +50,7 @@ _JSON = msgspec.json.Decoder(float_hook=Decimal)
 def from_json(data: bytes | str) -> Value:
     """Return plain values of JSON text, numbers with a point as `Decimal`; bad text is refused."""
     try:
-        return cast(Value, _JSON.decode(data))
+        return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidInput(f"this is no JSON: {error}") from None
     except RecursionError:

@@ -72,7 +72,7 @@ def _plain_struct(value: msgspec.Struct) -> object:
         if (item := getattr(value, field)) is not msgspec.UNSET
     }
     if config.tag is not None:
-        items = {cast(str, config.tag_field): config.tag, **items}
+        items = {cast("str", config.tag_field): config.tag, **items}
     return [*items.values()] if config.array_like else items
 
 
@@ -131,7 +131,7 @@ def check_declared(value: object, kind: Any) -> None:
     if kind is Any or kind is inspect.Parameter.empty or kind is object:
         lost = _undeclared(value)
     elif kind in BARE:
-        lost = _undeclared(value if isinstance(value, Mapping) else [*cast(Any, value)])
+        lost = _undeclared(value if isinstance(value, Mapping) else [*cast("Any", value)])
     else:
         return
     if lost is not None:

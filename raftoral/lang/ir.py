@@ -124,7 +124,7 @@ def decode_value(plain: Any, depth: int = 0) -> Value:
     if depth > DEPTH_MAX:
         raise CorruptionError("a constant of the program is nested too deeply")
     if plain is None or type(plain) in (bool, str, bytes):
-        return cast(Value, plain)
+        return cast("Value", plain)
     try:
         match plain:
             case int() if INT_MIN <= plain <= INT_MAX:

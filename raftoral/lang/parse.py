@@ -38,6 +38,15 @@ TEXT_BYTES_MAX: Final = 256 * 1024
 
 def parse(source: Source, diagnostics: Diagnostics) -> ast.File | None:
     """Return the tree of ``source``; None if it does not parse, and then there is a report."""
+    return cast("ast.File | None", _parsed(source, diagnostics, "start"))
+
+
+def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
+    """Return the tree of a text that is one expression; None after a report."""
+    return cast("ast.Expr | None", _parsed(source, diagnostics, "single_expr"))
+
+
+def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
     if not bounded(source, diagnostics):
         return None
     hidden = list(_HIDDEN.finditer(source.text))
@@ -63,8 +72,13 @@ def parse(source: Source, diagnostics: Diagnostics) -> ast.File | None:
 
     token = reading.set(Reading(source.text, diagnostics, hole))
     try:
-        return cast(ast.File, _parser().parse(source.text, start="start"))
-    except UnexpectedInput:
+        return _parser().parse(source.text, start=rule)
+    except UnexpectedInput as error:
+        if rule != "start":
+            at = getattr(error, "pos_in_stream", None) or 0
+            message = f"this expression is wrong or unfinished at `{source.text[at:]:.20}`"
+            diagnostics.error("RWF0001", message, Span(at, at + 1))
+            return None
         from raftoral.lang import syntax_errors
 
         syntax_errors.explain(_parser(), source, diagnostics)

@@ -176,7 +176,7 @@ class _Reader:
     def report(self, wrong: UnexpectedInput) -> bool:
         """Add the report of one mistake; return whether reading can go on."""
         if isinstance(wrong, UnexpectedCharacters):
-            return self.unreadable(cast(int, wrong.pos_in_stream))
+            return self.unreadable(cast("int", wrong.pos_in_stream))
         assert isinstance(wrong, UnexpectedToken)
         token = wrong.token
         # The parser may have reduced before it refused the token.

@@ -120,7 +120,7 @@ def _loaded(place: str, prefix: str) -> ModuleType:
 def source_folders() -> set[Path]:
     """Return the folders from which this process has loaded code of the user's project."""
     files = (getattr(module, "__file__", None) for module in [*sys.modules.values()])
-    return {Path(file).parent for file in files if file and not file.startswith(_INSTALLED)}
+    return {Path(file).parent for file in files if file and not file.startswith(INSTALLED)}
 
 
 def _where(error: Exception) -> str:
@@ -128,12 +128,12 @@ def _where(error: Exception) -> str:
     if isinstance(error, SyntaxError):
         return f"{error.filename}:{error.lineno}"
     frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not frame.filename.startswith(_INSTALLED)]
+    own = [frame for frame in frames if not frame.filename.startswith(INSTALLED)]
     frame = (own or frames)[-1]
     return f"{frame.filename}:{frame.lineno}"
 
 
-_INSTALLED: Final = (
+INSTALLED: Final = (
     "<",  # The import system.
     str(Path(__file__).parents[1]),
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),

@@ -284,13 +284,16 @@ class Advancing:
         self._held[branch] = None
 
     def _unhold(self, branch: Branch) -> None:
+        if branch.unset is not None:
+            cell, value = branch.unset
+            cell.value, branch.unset = value, None
         then, branch.held = branch.held, None
         self._held.pop(branch, None)
         if then is not None:
             then()
             self._pump()
 
-    def _release(self) -> None:
+    def run_ahead(self) -> None:
         """Run ahead as a node would have: what comes now may change where branches end."""
         lockstep, self._lockstep = self._lockstep, False
         for branch in list(self._held):

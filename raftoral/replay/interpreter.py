@@ -203,9 +203,6 @@ class Replay(Advancing):
             raise self._divergence(event, branch)
         if isinstance(event, CellSet):
             self.committed[path] = data
-        if branch.unset is not None:
-            cell, value = branch.unset
-            cell.value, branch.unset = value, None
         if branch.held is not None and not branch.outbox:
             self._unhold(branch)
 
@@ -234,7 +231,7 @@ class Replay(Advancing):
 
     def _on_cancel(self, event: CancelRequested, data: bytes) -> None:
         self._ahead.passed(data)
-        self._release()
+        self.run_ahead()
         if self.restarting and not (self.root.cancelling or self.root.scopes.shield):
             self._cancel_restart(event.reason)
         else:
@@ -244,7 +241,7 @@ class Replay(Advancing):
     def _on_full(self, _event: HistoryFull, data: bytes) -> None:
         """Have the code meet ``HistoryTooLong`` where it waits, unless it is through."""
         self._ahead.passed(data)
-        self._release()
+        self.run_ahead()
         if not self.ended:
             self._cancel(self.root, HISTORY_TOO_LONG, as_error(too_long()))
             self._pump()
@@ -252,7 +249,7 @@ class Replay(Advancing):
     def _on_skipped(self, event: StepSkipped, data: bytes) -> None:
         """Go on as if a step were taken back."""
         self._ahead.passed(data)
-        self._release()
+        self.run_ahead()
         path = event.path.removeprefix(UNDO)
         self._skipped.add(path)
         undoing = self._undoing.get(path)
@@ -268,7 +265,7 @@ class Replay(Advancing):
 
     def _on_undo_retried(self, event: CompensationsRetried, data: bytes) -> None:
         """Take back what could not be taken back before the code came to its end."""
-        self._release()
+        self.run_ahead()
         if not (self.ended and self._not_undone):
             raise self._divergence(event, self.root)
         self._ahead.passed(data)
@@ -296,7 +293,7 @@ class Replay(Advancing):
         wait = self.waits.get(path)
         if not isinstance(wait, ChildWait | CallbackWait):
             raise self._divergence(event, self._owners.get(path))
-        self._release()
+        self.run_ahead()
         self._drop(path)
         self._arrived[path] = event
         if isinstance(wait, CallbackWait):
@@ -335,7 +332,7 @@ class Replay(Advancing):
             raise self._divergence(event, branch)
         self._ahead.passed(data)
         if branch.caller is not None:
-            self._release()  # It goes on beside its caller, as what arrives does.
+            self.run_ahead()  # It goes on beside its caller, as what arrives does.
         if self._only_noted(event, wait):
             self.changed[path] = None
             if isinstance(event, AttemptFailed) and event.attempt - event.lost >= PATIENCE:

@@ -79,7 +79,7 @@ class Memory:
         Raises ``refusal`` if its result could not be settled, so that nothing is done in vain.
         """
         if part in self._known:
-            return (cast(Remembered, decode(self._known[part])).value,)
+            return (cast("Remembered", decode(self._known[part])).value,)
         if self.settle is None:
             raise UsageError("an activity with `process=True` cannot remember parts of its work")
         if self.refusal is not None:

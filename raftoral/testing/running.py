@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack
 
@@ -25,8 +24,8 @@ from raftoral.registry.files import beside
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
-from raftoral.runtime.services.rhx import write_rhx
-from raftoral.runtime.views import HistoryView
+from raftoral.runtime.services.rhx import exported, write_rhx
+from raftoral.testing.failed import RECENT
 from raftoral.testing.mocks import Takes, outcome_of
 from raftoral.testing.world import BEGINNING, World
 from raftoral.values import format_span, instant_of, millis_since_epoch
@@ -125,13 +124,7 @@ class Tested(Generic[R]):
 
     def save(self, path: str | Path) -> None:
         """Write the history as a new `.rhx` file, for `replay`; one that exists is never replaced."""
-        one = self.definition
-        digest = sha256(b"".join(self.history)).hexdigest()
-        kept = (one.kind, one.source, one.ir)
-        events, times = list(self.history), list(self.times)
-        view = HistoryView(
-            RUN, one.name, one.version, one.meaning_hash, 1, events, [*times], digest, *kept
-        )
+        view = exported(RUN, self.definition, self.history, self.times)
         try:
             with Path(path).open("xb") as file:
                 file.write(write_rhx(view))
@@ -274,6 +267,8 @@ class Plan(Generic[R]):
         except NotMocked as missing:
             raise UsageError(str(missing)) from None
         finally:
+            if (history := world.exported(RUN)) is not None:
+                RECENT.append((history, self.workflow))
             world.close()
 
     def _kind(self) -> Any:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from raftoral.lang.ir import Node
     from raftoral.lang.source import Span
     from raftoral.replay.advancing import Begin
+    from raftoral.runtime.views import HistoryView
     from raftoral.testing.coverage import Coverage
 
     Choose = Callable[[str, Callable[..., Any] | None], Callable[..., Any]]
@@ -66,6 +67,8 @@ class Verdict:
     """The names of the activities of all attempts, in the order in which they began."""
     elapsed: int
     """How many milliseconds the run took on the virtual clock."""
+    exported: HistoryView | None = field(default=None, repr=False)
+    """The history for the debugger; None if the run did not begin."""
 
     @property
     def events(self) -> tuple[Event, ...]:
@@ -275,7 +278,13 @@ class _Trying:
         elapsed = self.ended_at - begun
         attempts = tuple(name for name, _ in world.attempts_made)
         return Verdict(
-            trial, tuple(self.wrong), tuple(history), tuple(self.settled), attempts, elapsed
+            trial,
+            tuple(self.wrong),
+            tuple(history),
+            tuple(self.settled),
+            attempts,
+            elapsed,
+            world.exported(_RUN),
         )
 
     def choose(self, usual: Choose, name: str, real: Callable[..., Any] | None) -> Any:

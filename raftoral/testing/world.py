@@ -58,6 +58,7 @@ from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
 from raftoral.replay.waits import ComputeWait, describe_waiting
+from raftoral.runtime.services.rhx import exported
 from raftoral.runtime.services.routing import refusal_of
 from raftoral.testing.mocks import Takes, limits_of, outcome_of
 from raftoral.values import millis_of
@@ -75,6 +76,7 @@ if TYPE_CHECKING:
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.effects import Compute
     from raftoral.replay.memory import Memory
+    from raftoral.runtime.views import HistoryView
     from raftoral.values import Value
 
 BEGINNING: Final = Millis(1_767_225_600_000)
@@ -644,6 +646,14 @@ class World:
     def times(self, run_id: str = "run") -> list[Millis]:
         """Return when each event of a run was settled."""
         return runs.times(self._store, RunId(run_id))
+
+    def exported(self, run_id: str = "run") -> HistoryView | None:
+        """Return the history of a run with its times and code; None if it has not begun."""
+        if runs.find(self._store, RunId(run_id)) is None:
+            return None
+        return exported(
+            run_id, self.definition_of(run_id), self.history(run_id), self.times(run_id)
+        )
 
     def definition_of(self, run_id: str = "run") -> Definition:
         """Return the definition that a run is pinned to."""

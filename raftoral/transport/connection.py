@@ -96,7 +96,7 @@ class Connection(asyncio.Protocol):
     # -------------------------------------------------------------- asyncio's side
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake: the dialling end speaks first."""
-        self._socket = cast(asyncio.Transport, transport)
+        self._socket = cast("asyncio.Transport", transport)
         if self._state is _State.CLOSED:
             self._socket.abort()
             return

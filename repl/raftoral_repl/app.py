@@ -1,103 +1,125 @@
-"""The loop of the debugger: reads a line, executes it, prints, survives Ctrl-C.
-
-Knows neither rich nor prompt-toolkit: it is handed a screen and a reader.
-"""
+"""The loops around the commands: a conversation, and a script. No terminal library is needed here."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftoral.errors import RaftoralError
-from raftoral_repl.commands import BadCommand, Quit, execute, moved
+from raftoral_repl import words
+from raftoral_repl.commands import execute
+from raftoral_repl.commands.table import Unexpected
+from raftoral_repl.suggest import is_complete
+from raftoral_repl.words import Line, printable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from typing import TextIO
+    from collections.abc import Iterable, Iterator
 
-    from raftoral_repl.render import Screen
     from raftoral_repl.session import Session
 
-DONE, FAILED, BAD_SCRIPT = 0, 1, 3
-"""Exit codes: 1 where the code leaves the history, 3 for a script with a bad command."""
+UNEXPECTED, DIVERGED, BAD_SCRIPT = 1, 2, 3
+"""The exit codes of a script; the highest one counts."""
 
 
-class Reader(Protocol):
-    """Where commands come from."""
+class Terminal(Protocol):
+    """Where commands come from and output goes."""
 
-    def read(self, prompt: str) -> str:
-        """Return the next line; `EOFError` when there is none."""
+    def read(self) -> str:
+        """Return the next command; `EOFError` if there is none."""
+        ...
+
+    def write(self, line: Line) -> None:
+        """Show a line of output."""
         ...
 
 
-class PlainReader:
-    """Reads a stream that is no terminal, and writes each line behind its prompt."""
+class Pipe:
+    """A `Terminal` without an editor or colours. With ``echo`` it prints the commands too, as a transcript."""
 
-    def __init__(self, lines: TextIO, echo: Callable[[str], None]) -> None:
-        self._lines = lines
-        self._echo = echo
+    def __init__(self, session: Session, lines: Iterable[str], *, echo: bool = True) -> None:
+        self._session, self._lines, self._echo = session, iter(lines), echo
 
-    def read(self, prompt: str) -> str:
-        """Return the next line without its end."""
-        line = self._lines.readline()
-        if not line:
+    def read(self) -> str:
+        if not self._echo:
+            print(self._session.prompt, end="", flush=True)
+        _, text = next(commands_of(self._lines), (0, None))
+        if text is None:
             raise EOFError
-        self._echo(f"{prompt}{line.rstrip()}".rstrip())
-        return line.rstrip("\n")
+        if self._echo:
+            say(self, [self._session.prompt + text])
+        return text
+
+    def write(self, line: Line) -> None:
+        print(line.text, flush=True)
 
 
-def greet(session: Session, screen: Screen) -> None:
-    """Say what was opened, and where it stands."""
-    view, total = session.view, len(session.stepper.trace)
-    screen.say(f"run {view.run_id} of {view.name} version {view.version}, {total} events", "bold")
-    for note in session.program.notes:
-        screen.say(f"note: {note}", "yellow")
-    screen.show(moved(session, session.stepper.show()))
+def commands_of(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+    """Yield each command with the number of its last line."""
+    begun: list[str] = []
+    for number, line in enumerate(lines, 1):
+        begun.append(line.rstrip("\r\n"))
+        if is_complete("\n".join(begun)):
+            yield number, "\n".join(begun)
+            begun = []
+    if begun:
+        yield number, "\n".join(begun)
 
 
-def converse(session: Session, screen: Screen, reader: Reader) -> int:
-    """Answer commands until the user leaves; always 0: nothing typed ends the session badly."""
-    greet(session, screen)
+def say(terminal: Terminal, lines: Iterable[Line | str]) -> None:
+    """Write lines, each as soon as it is there."""
+    for line in printable(lines):
+        terminal.write(line)
+
+
+def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
+    """Answer commands until the user leaves. ``problem`` says why no run could be opened."""
+    say(terminal, [Line(f"error: {problem}", "error")] if problem else [])
+    say(
+        terminal,
+        words.opened(session)
+        if session.opened
+        else ["`open` opens a run, `runs` and `help` list more"],
+    )
     while True:
         try:
-            answer = execute(session, reader.read(session.prompt))
-            if isinstance(answer, Quit):
-                return DONE
-            screen.show(answer)
+            say(terminal, execute(session, terminal.read()))
         except EOFError:
-            return DONE
+            return
         except KeyboardInterrupt:
-            screen.say("interrupted; `quit` or Ctrl-D leaves", "yellow")
+            say(terminal, [Line("interrupted; `quit` or Ctrl-D leaves", "note")])
         except RaftoralError as error:
-            screen.error(str(error))
+            say(terminal, [Line(f"error: {error}", "error")])
 
 
-def run_script(session: Session, screen: Screen, lines: Iterable[str], name: str) -> int:
-    """Run the commands of a script and print the session.
+class Checked(NamedTuple):
+    """One command of a script with its output. ``wrong`` says why it gives the script the exit ``code``."""
 
-    Empty lines and lines that begin with ``#`` are left out. Stops at the first bad command with 3;
-    the answer is 1 if the code left the history at any stop, else 0.
-    """
-    greet(session, screen)
-    diverged = session.stepper.here.diverged is not None
-    for number, line in _commands(lines):
-        screen.say(session.prompt + line)
+    line: int
+    prompt: str
+    command: str
+    output: list[str]
+    code: int = 0
+    wrong: str = ""
+
+
+def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
+    """Run commands up to the first bad one. A divergence that no `expect-diverge` names is reported last."""
+    seen = dict.fromkeys(session.run.histories)
+    for number, text in commands_of(lines):
+        if not text.strip() or text.lstrip().startswith("#"):
+            continue
+        done = Checked(number, session.prompt, text.strip(), [])
         try:
-            answer = execute(session, line)
-        except BadCommand as error:
-            screen.error(f"{name}:{number}: {error}")
-            return BAD_SCRIPT
-        except RaftoralError as error:
-            screen.error(f"{name}:{number}: {error}")
-            return FAILED
-        if isinstance(answer, Quit):
+            done.output.extend(line.text for line in execute(session, text))
+        except EOFError:
             break
-        screen.show(answer)
-        diverged |= session.stepper.here.diverged is not None
-    return FAILED if diverged else DONE
-
-
-def _commands(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    for number, line in enumerate(lines, 1):
-        text = line.strip()
-        if text and not text.startswith("#"):
-            yield number, text
+        except Unexpected as error:
+            done = done._replace(code=UNEXPECTED, wrong=str(error))
+        except RaftoralError as error:
+            yield done._replace(code=BAD_SCRIPT, wrong=str(error))
+            return
+        yield done
+        seen[session.run.current] = None
+    for history in seen:
+        if history.trace.problem and not history.may_diverge:
+            wrong = "\n".join(line.text for line in words.ending(history))
+            yield Checked(0, "", f"replay of {history.name}", [], DIVERGED, wrong)

@@ -1,233 +1,226 @@
-"""Opens what is to be stepped through: a history, and the code that has to repeat it.
+"""One session of the debugger: the open run with its forks, where the user stands, and the moves.
 
-Owns the way from a file or the id of a run to a `Session`. It knows no terminal. Code comes from
-the history itself (`.rwf`), from a `.rwf` file, or from the application's registry (Python), and is
-never looked up by a name that a history gives.
+It knows no terminal: commands, the full screen and the debug adapter all drive it. What fails or is interrupted
+leaves the session as it was.
 """
 
 from __future__ import annotations
 
-import inspect
-import linecache
+from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from raftoral.errors import CorruptionError, UnknownDefinition, UsageError
-from raftoral.registry.definition import python_definition
-from raftoral.registry.python import start_python
-from raftoral.replay.trace import Trace
-from raftoral.runtime.services.rhx import read_rhx
-from raftoral_repl.stepper import Stepper
+from raftoral.errors import CorruptionError, UsageError
+from raftoral.ids import RunId
+from raftoral.replay.history import RunEnded, RunStarted, is_kind
+from raftoral.replay.text import visible
+from raftoral_repl.forks import History
+from raftoral_repl.opening import is_file
+from raftoral_repl.trace import Trace
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable
 
-    from raftoral.lang.compile import WorkflowUnit
-    from raftoral.registry.app import Registry
-    from raftoral.replay.history import RunStarted
-    from raftoral.replay.interpreter import Begin, Body
     from raftoral.runtime.views import HistoryView
+    from raftoral_repl.breakpoints import Breakpoint
+    from raftoral_repl.code import Code
+    from raftoral_repl.opening import Sources
+    from raftoral_repl.trace import Stop
+
+Move: TypeAlias = Literal["step", "next", "event", "finish", "until", "continue"]
+RECORDED: Final = "recorded"
 
 
-class CalledWrongly(UsageError):
-    """The program was started with arguments that cannot work: exit code 2."""
-
-
-@dataclass(frozen=True, slots=True)
-class Program:
-    """The code of a run: how it starts, and its text.
-
-    ``text`` is the whole source, or None where each place is a file of its own. ``home`` and
-    ``first`` are the place and line of the workflow's head. ``notes`` say what the user has to
-    know before trusting what is shown.
-    """
-
-    start: Begin
-    home: str
-    first: int
-    text: str | None = None
-    notes: tuple[str, ...] = ()
-
-    def lines(self, place: str) -> Sequence[str]:
-        """Return the source lines of a place that a stop names; none if it cannot be read."""
-        if self.text is not None:
-            return self.text.splitlines()
-        return [line.rstrip("\n") for line in linecache.getlines(place)]
-
-
-@dataclass(slots=True)
-class Session:
-    """One history, its code, and where we stand. ``last_move`` is what an empty line repeats."""
+@dataclass
+class Run:
+    """The open run: ``histories`` are the recorded one and its forks. ``attached``: it comes from the cluster."""
 
     view: HistoryView
-    program: Program
-    stepper: Stepper
-    last_move: str = field(default="step")
+    attached: bool
+    histories: list[History]
+    current: History
+    marks: dict[str, tuple[History, int]] = field(default_factory=dict)
+    ids: dict[str, str] = field(default_factory=dict)
+    """The id that real activities get as that of their run, for each fork that has called one."""
+
+    @property
+    def next_name(self) -> str:
+        """The name for a new fork."""
+        return f"fork{len(self.histories)}"
+
+
+class Session:
+    """``at`` is the stop where the user stands, ``focus`` that of the chosen frame, ``hit`` what ended the last move."""
+
+    def __init__(self, sources: Sources) -> None:
+        self.sources = sources
+        self.opened: Run | None = None
+        self.at = self.focus = 0
+        self.hit: list[tuple[int, Breakpoint]] = []
+        self.breakpoints: dict[int, Breakpoint] = {}
+        self.displays: list[str] = []
+        self.typed: list[str] = []
+        """The commands that have worked, for `script`."""
+        self.unconfirmed = ""
+        """The step whose activity `yes` would call."""
+        self._numbers = 0
+
+    @property
+    def run(self) -> Run:
+        """The open run; `UsageError` if there is none."""
+        if self.opened is None:
+            raise UsageError(
+                "no run is open; `open FILE.rhx` or `open RUN` opens one, `runs` lists them"
+            )
+        return self.opened
+
+    @property
+    def trace(self) -> Trace:
+        """The trace of the current history."""
+        return self.run.current.trace
+
+    @property
+    def stop(self) -> Stop:
+        """Where the user stands."""
+        return self.trace.stops[self.at]
 
     @property
     def prompt(self) -> str:
-        """The words before each command."""
-        name = self.view.run_id
-        short = name if len(name) <= 20 else f"{name[:8]}.."
-        return f"{short}:{self.stepper.here.position}> "
+        """The run or fork, and how many of its events lie behind."""
+        if self.opened is None:
+            return "raftoral> "
+        name = self.run.current.name if self.run.current.parent else self.run.view.run_id
+        return f"{visible(name if len(name) <= 24 else name[:22] + '..')}:{self.stop.position}> "
 
-    def statement(self) -> tuple[str, int]:
-        """Return the place and line to show: the statement here, or the head of the workflow."""
-        here = self.stepper.here
-        return (here.place, here.line) if here.line else (self.program.home, self.program.first)
+    # -------------------------------------------------------------- histories
+    def open(self, target: str, on: str | None = None, generation: int | None = None) -> None:
+        """Open a file or a run: at the cause if it failed, at its end if it waits, else at its first statement."""
+        view = self.sources.history(target, generation)
+        recorded = _recorded(
+            view, self.sources.code(view, on or (target if target.endswith(".rwf") else None))
+        )
+        self.opened = Run(view, not is_file(target) and generation is None, [recorded], recorded)
+        trace = recorded.trace
+        self.go(trace.cause or (len(trace.stops) - 1 if trace.waits or trace.problem else 1))
 
-    def close(self) -> None:
-        """Drop the parked code."""
-        self.stepper.trace.close()
+    def switch(self, history: History, at: int) -> None:
+        """Stand at a stop of another history, which is kept from now on."""
+        if history not in self.run.histories:
+            self.run.histories.append(history)
+        self.run.current = history
+        self.go(min(at, len(history.trace.stops) - 1))
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the current history may still grow on the cluster."""
+        run = self.opened
+        return bool(
+            run
+            and run.attached
+            and not run.current.parent
+            and not is_kind(run.view.events[-1], RunEnded)
+        )
+
+    def news(self) -> HistoryView | None:
+        """Return the run's history if the cluster has another one by now."""
+        view, cluster = self.run.view, self.sources.cluster
+        state, started = cluster.show(view.run_id), self.run.histories[0].trace.events[0]
+        assert isinstance(started, RunStarted)
+        if state.events == len(view.events) and state.generation == started.generation:
+            return None
+        new = cluster.history(view.run_id)
+        return None if new.sha256 == view.sha256 else new
+
+    def take(self, view: HistoryView) -> None:
+        """Go on with what `news` returned; in a new generation, from its start."""
+        run, recorded = self.run, self.run.histories[0]
+        goes_on = view.events[: len(run.view.events)] == run.view.events
+        same_code = view.meaning_hash == run.view.meaning_hash
+        new = _recorded(view, recorded.trace.code if same_code else self.sources.code(view))
+        run.view, recorded.trace, recorded.times, recorded.clock = (
+            view,
+            new.trace,
+            new.times,
+            new.clock,
+        )
+        if not (goes_on and same_code):
+            run.marks = {name: mark for name, mark in run.marks.items() if mark[0] is not recorded}
+            if run.current is recorded:
+                self.go(1)
+
+    # -------------------------------------------------------------- moves
+    def go(self, at: int) -> None:
+        """Stand at a stop."""
+        self.at = self.focus = at
+        self.hit = []
+
+    def move(self, how: Move, direction: int, line: int = 0) -> None:
+        """Go forwards (1) or back (-1) until the move is done, a breakpoint is hit, or the history ends."""
+        stops, is_goal = self.trace.stops, self._goal(how, direction, line)
+        active = {n: each.hits(self.trace) for n, each in self.breakpoints.items() if each.enabled}
+        ahead = range(self.at + 1, len(stops)) if direction > 0 else range(self.at - 1, 0, -1)
+        at = self.at
+        for at in ahead:
+            if is_goal(stops[at]) or any(at in hits for hits in active.values()):
+                break
+        self.go(at)
+        self.hit = [(n, self.breakpoints[n]) for n, hits in active.items() if at in hits and ahead]
+        for number, each in self.hit:
+            if each.once:
+                del self.breakpoints[number]
+
+    def _goal(self, how: Move, direction: int, line: int) -> Callable[[Stop], bool]:
+        here = self.trace.stops[self.focus]
+        outer = {*here.frame.chain()} - {here.frame}
+
+        def is_goal(stop: Stop) -> bool:
+            if how in ("event", "continue"):
+                return stop.kind == how
+            if stop.kind == "event":
+                return False
+            if how == "step" or stop.frame in outer:
+                return True
+            if how == "finish" or stop.frame is not here.frame:
+                return False
+            return how == "next" or (stop.line - (line or here.line + direction)) * direction >= 0
+
+        return is_goal
+
+    def frames(self) -> list[int]:
+        """Return where each frame stands: the current one, those around it, then those of other branches."""
+        trace = self.trace
+        found = {}
+        for top in (self.at, *trace.branches(self.at).values()):
+            for at in trace.stack(top):
+                if trace.stops[at].frame not in found:
+                    found[trace.stops[at].frame] = at
+        return [*found.values()]
+
+    def add(self, new: Breakpoint) -> int:
+        """Add a breakpoint and return its number; `UsageError` if it means nothing here."""
+        new.check(self.trace)
+        self._numbers += 1
+        self.breakpoints[self._numbers] = new
+        return self._numbers
+
+    def displayed(self) -> dict[str, str]:
+        """Return the values of the expressions that are shown at each stop, if they have one here."""
+        found = {}
+        for each in self.displays:
+            with suppress(UsageError, KeyError):
+                found[each] = self.trace.texts(each)[self.trace.stops[self.focus].statement]
+        return found
 
 
-def open_session(view: HistoryView, program: Program) -> Session:
-    """Return a session that stands after the first event of ``view``."""
-    trace = Trace(program.start, view.events, run_id=view.run_id)
-    return Session(view, program, Stepper(trace))
-
-
-# ------------------------------------------------------------------ the history
-def load(
-    target: str, history: str | None, node: str, generation: int | None = None
-) -> tuple[HistoryView, str | None]:
-    """Return the history that ``target`` names, and the path of a `.rwf` file to replay it on.
-
-    ``target`` is a `.rhx` file, a `.rwf` file (``history`` is then the export) or the id of a run
-    on the node at ``node``, in its newest ``generation`` if none is given.
-    """
-    path = Path(target)
-    if path.suffix == ".rwf":
-        _existing(path)
-        if history is None:
-            raise CalledWrongly(_needs_history(target))
-        return _history_of(history, node, generation), target
-    if history is not None:
-        raise CalledWrongly(f"--history belongs to a .rwf file, not to {target}")
-    return _history_of(target, node, generation), None
-
-
-def _history_of(target: str, node: str, generation: int | None) -> HistoryView:
-    path = Path(target)
-    if path.suffix != ".rhx" and not path.is_file():
-        return _fetched(target, node, generation)
-    if generation is not None:
-        raise CalledWrongly(f"--generation belongs to a run on a node, not to {target}")
-    _existing(path)
-    try:
-        return read_rhx(path.read_bytes())
-    except OSError as error:
-        raise CalledWrongly(f"cannot read {path}: {error.strerror}") from None
-    except CorruptionError as error:
-        raise CorruptionError(f"{path} is no history that can be read: {error}") from None
-
-
-def _fetched(run: str, node: str, generation: int | None) -> HistoryView:
-    from raftoral.client.clients import Client
-
-    try:
-        client = Client(node)
-    except UsageError as error:
-        raise CalledWrongly(str(error)) from None
-    with client:
-        return client.history(run, generation=generation)
-
-
-def _existing(path: Path) -> None:
-    if not path.is_file():
-        raise CalledWrongly(f"there is no file {path}")
-
-
-def _needs_history(path: str) -> str:
-    return (
-        f"{path} is the text of workflows; the debugger steps through what one run recorded.\n"
-        "  a run on a node:    raftoral repl RUN\n"
-        "  an exported run:    raftoral history RUN --export run.rhx\n"
-        "                      raftoral repl run.rhx\n"
-        f"  it, on this text:   raftoral repl {path} --history run.rhx"
+def _recorded(view: HistoryView, code: Code) -> History:
+    if (
+        not view.events
+        or not is_kind(view.events[0], RunStarted)
+        or len(view.times) != len(view.events)
+    ):
+        raise CorruptionError(
+            f"the history of {view.run_id} lacks its start or its times; export it again"
+        )
+    return History(
+        RECORDED, Trace(code, RunId(view.run_id), view.events), view.times, view.times[-1]
     )
-
-
-# ------------------------------------------------------------------ the code
-def program_of(view: HistoryView, text: str | None, registry: Registry | None) -> Program:
-    """Return the code that has to repeat ``view``: the `.rwf` file ``text`` where it is given."""
-    if text is not None:
-        return _program_of_file(view, text)
-    if view.kind == "python" or not view.ir:
-        return _python_program(view, registry)
-    return _rwf_program(view.ir, view.source, ())
-
-
-def _python_program(view: HistoryView, registry: Registry | None) -> Program:
-    label = f"{view.name} version {view.version}"
-    if registry is None:
-        raise CalledWrongly(
-            f"run {view.run_id} is one of the Python workflow {label}; give the application that "
-            "has its code: --app FILE.py:registry"
-        )
-    workflow = registry.workflows.get((view.name, view.version))
-    if workflow is None:
-        known = ", ".join(f"{name} version {number}" for name, number in registry.workflows)
-        raise UnknownDefinition(
-            f"the application registers no workflow {label}; it has {known or 'none'}"
-        )
-
-    def start(started: RunStarted) -> Body:
-        return start_python(workflow, started)
-
-    notes = []
-    if python_definition(workflow).meaning_hash != view.meaning_hash:
-        notes.append(f"the application's code of {label} is not the code that was deployed")
-    code = workflow.function.__code__
-    home = inspect.getsourcefile(workflow.function) or code.co_filename
-    return Program(start, home, code.co_firstlineno, None, tuple(notes))
-
-
-def _program_of_file(view: HistoryView, path: str) -> Program:
-    from raftoral.lang.compile import compile_source
-    from raftoral.lang.render import render_all
-    from raftoral.lang.source import Source
-    from raftoral.registry.files import beside
-
-    try:
-        source = Source.from_bytes(path, Path(path).read_bytes())
-    except OSError as error:
-        raise CalledWrongly(f"cannot read {path}: {error.strerror}") from None
-    compiled = compile_source(source, beside(Path(path)))
-    if compiled.has_errors:
-        report = render_all(compiled.diagnostics, compiled.source).rstrip()
-        raise UsageError(f"{path} does not compile\n{report}")
-    unit = _unit(compiled.units, view, path)
-    notes = []
-    if unit.meaning_hash != view.meaning_hash:
-        notes.append(
-            f"{path} has other code than the run was recorded with "
-            f"({view.name} version {view.version})"
-        )
-    return _rwf_program(unit.ir, unit.source, tuple(notes))
-
-
-def _unit(units: Sequence[WorkflowUnit], view: HistoryView, path: str) -> WorkflowUnit:
-    """Return the workflow of that name; of several versions the recorded one, else the newest."""
-    named = sorted((unit for unit in units if unit.name == view.name), key=lambda u: u.version)
-    if not named:
-        known = ", ".join(unit.name for unit in units) or "none"
-        raise UsageError(
-            f"run {view.run_id} is one of {view.name}, and {path} has no such workflow: {known}"
-        )
-    return next((unit for unit in named if unit.version == view.version), named[-1])
-
-
-def _rwf_program(ir: bytes, text: str, notes: tuple[str, ...]) -> Program:
-    from raftoral.lang import compile as language
-
-    def start(started: RunStarted) -> Body:
-        return language.start(ir, started.input)
-
-    # Damaged code is reported here; a run would only fail with it.
-    name = language.interface(ir).name
-    head = f"workflow {name}"
-    lines = text.splitlines()
-    first = next((n for n, line in enumerate(lines, 1) if line.startswith(head)), 1)
-    return Program(start, name, first, text, notes)

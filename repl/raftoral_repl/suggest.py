@@ -1,59 +1,94 @@
-"""What may be typed next: a pure function of the line, the cursor and the session."""
+"""What can be typed next: commands, keys, files, names, fields, enum cases and values. Knows no terminal."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+import re
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftoral.replay.wording import describe
-from raftoral_repl.commands import COMMANDS, BadCommand, Slot, find
+from raftoral.errors import RaftoralError
+from raftoral_repl.breakpoints import places
+from raftoral_repl.commands import named
+from raftoral_repl.commands.table import COMMANDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral_repl.session import Session
 
-SUGGESTIONS_MAX = 50
 
-
-@dataclass(frozen=True, slots=True)
-class Suggestion:
-    """A word that fits, and what it is; it replaces the ``replaces`` characters at the cursor."""
+class Suggestion(NamedTuple):
+    """``text`` takes the place of the last ``replaces`` characters."""
 
     text: str
-    about: str
     replaces: int
+    about: str
 
 
-def suggest(text: str, cursor: int, session: Session) -> list[Suggestion]:
-    """Return the words that may stand at ``cursor``, best first, at most fifty."""
-    words = text[:cursor].split(" ")
-    typed = words[-1]
-    before = [word for word in words[:-1] if word]
-    if not before:
-        pool = _arguments("command", session)
-    else:
-        try:
-            pool = _arguments(find(before[0]).slot, session)
-        except BadCommand:
-            return []
-    found = (Suggestion(word, about, len(typed)) for word, about in pool if word.startswith(typed))
-    return [one for one, _ in zip(found, range(SUGGESTIONS_MAX), strict=False)]
+def suggest(session: Session, text: str) -> list[Suggestion]:
+    """Return the suggestions for a line up to its cursor, the best first."""
+    found: dict[str, Suggestion] = {}
+    with suppress(RaftoralError, OSError, ValueError):
+        for begun, word, about in _candidates(session, text.lstrip()):
+            if word.startswith(begun):
+                found.setdefault(word, Suggestion(word, len(begun), about))
+    return [*found.values()][:200]
 
 
-def _arguments(slot: Slot, session: Session) -> Iterator[tuple[str, str]]:
-    stepper = session.stepper
-    match slot:
-        case "place":
-            yield "start", "before the first event"
-            yield "end", "after the last event"
-            yield from ((path, "the next event of this path") for path in stepper.paths())
-        case "position":
-            for number, event in enumerate(stepper.trace.events):
-                yield str(number), describe(event)
-        case "variable":
-            yield from stepper.here.known.items()
-        case "command":
-            yield from ((command.name, command.help) for command in COMMANDS)
-        case "":
-            pass
+def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
+    first, space, rest = text.partition(" ")
+    usage = named(first)[0].usage if space and len(named(first)) == 1 else "EXPR"
+    if not space or "COMMAND" in usage:
+        yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
+    if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
+        yield from _in_expression(session, text)
+        return
+    begun = rest.rpartition(" ")[2]
+    if "FILE" in usage.replace("[FILE:]", ""):
+        folder = begun[: begun.rfind("/") + 1]
+        yield from (
+            (begun, folder + each.name + "/" * each.is_dir(), "")
+            for each in sorted(Path(folder).iterdir())
+        )
+    words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
+    if " " not in rest and re.search("KEY|ACTIVITY|ARGUMENTS", usage):
+        trace = session.trace
+        words = [*trace.waits, *map(trace.name_of, trace.waits), *places(trace), *words]
+    if "MARK" in usage:
+        words += [f"'{name}" for name in session.run.marks]
+    if "BRANCH" in usage:
+        words += [session.trace.stops[at].frame.name for at in session.frames()]
+    if first in ("fork", "diff"):
+        words += [each.name for each in session.run.histories]
+    yield from ((begun, word, "") for word in words if word)
+
+
+def _in_expression(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
+    trace, code = session.trace, session.trace.code
+    begun = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
+    if compared := re.search(r"(\w+)\s*[=!]=\s*$", text.removesuffix(begun)):
+        values = dict.fromkeys(stop.variables.get(compared[1], "...") for stop in trace.stops)
+        yield from ((begun, value, "a value in this run") for value in values if "..." not in value)
+    yield from (
+        (begun, name, value) for name, value in trace.stops[session.focus].variables.items()
+    )
+    yield from ((begun, name, "") for name in code.names())
+    if whole := begun.rpartition(".")[0]:
+        yield from trace.look(
+            session.focus,
+            lambda scope: [
+                (begun, f"{whole}.{name}", code.text(part, 40))
+                for name, part in islice(code.parts(code.evaluate(whole, scope)), 200)
+                if name.isidentifier()
+            ],
+        )
+
+
+def is_complete(text: str) -> bool:
+    """Return whether a line can be run; with an open bracket it goes on in the next one."""
+    bare = re.sub(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""", "", text)
+    if text.startswith("/"):
+        return True  # A search.
+    return sum(map(bare.count, "([{")) <= sum(map(bare.count, ")]}")) or text.endswith("\n")

@@ -307,7 +307,7 @@ class _Pipe(asyncio.Protocol):
         self._data = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
+        self._transport = cast("asyncio.Transport", transport)
 
     def send(self, number: int, data: bytes = b"") -> None:
         self._transport.write(_LENGTHS.pack(len(data), number) + data)

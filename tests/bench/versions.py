@@ -63,7 +63,16 @@ def _checking() -> list[tuple[str, float, str]]:
             client.deploy(WAITING % 1)
             list(pool.map(lambda number: client.start("waiting", number % SHAPES), range(RUNS)))
         file.write_text(WAITING % 2)
-        command = [sys.executable, "-m", "raftoral", "deploy", str(file), "--dry-run", "--node", url]
+        command = [
+            sys.executable,
+            "-m",
+            "raftoral",
+            "deploy",
+            str(file),
+            "--dry-run",
+            "--node",
+            url,
+        ]
         figures = []
         for name, more in (("check_10000_runs_s", []), ("check_sample_s", ["--sample"])):
             began = time.monotonic()

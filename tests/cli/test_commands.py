@@ -79,6 +79,8 @@ COMMANDS = [
     "restore",
     "recover",
     "repl",
+    "debug",
+    "dap",
     "demo",
     "version",
     "certs",

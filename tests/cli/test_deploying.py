@@ -326,9 +326,9 @@ def test_a_correction_moves_the_runs_that_fit_and_the_others_keep_their_code(
     """No run is parked by a correction, and each history is shown with the code that made it."""
     file = tmp_path / "order.rwf"
     file.write_text(
-        ORDER.replace("stock.reserve(id)", 'stock.reserve(if id == "o-2" then "x" else id)').replace(
-            "payments.charge(id)", 'payments.charge("{id} new")'
-        )
+        ORDER.replace(
+            "stock.reserve(id)", 'stock.reserve(if id == "o-2" then "x" else id)'
+        ).replace("payments.charge(id)", 'payments.charge("{id} new")')
     )
     assert main(["amend", str(file)]) == 0
     assert "keep the old code: 1 run of version 1, 2 events, such as o-2" in capsys.readouterr().out
@@ -348,7 +348,9 @@ def test_code_that_reads_its_own_start_is_replayed_with_it(node: BlockingNode) -
 def test_a_file_with_imports_can_be_replayed_on(tmp_path: Path) -> None:
     """Imports are looked for beside the file."""
     (tmp_path / "t.rwf").write_text("const ONE = 1")
-    (tmp_path / "w.rwf").write_text('import "t.rwf" as t workflow w version 1 () -> int { return t.ONE }')
+    (tmp_path / "w.rwf").write_text(
+        'import "t.rwf" as t workflow w version 1 () -> int { return t.ONE }'
+    )
     assert rwf(tmp_path / "w.rwf").name == "w"
 
 

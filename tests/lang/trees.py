@@ -466,7 +466,7 @@ class Maker:
 # ------------------------------------------------------------------ texts
 def write(node: Any) -> str:
     """Return the text of a tree."""
-    return cast(str, _WRITERS[type(node)](node))
+    return cast("str", _WRITERS[type(node)](node))
 
 
 def _list(nodes: Sequence[Any], between: str = ", ") -> str:

@@ -41,7 +41,7 @@ def test_the_wheel_has_the_packages_and_their_assets_and_nothing_else(wheel: Pat
         "raftoral/_assets/grammar/rwf.lark",
         "raftoral/_assets/workflows/order.rwf",
         "raftoral/_assets/workflows/order.py",
-        "raftoral_repl/__main__.py",
+        "raftoral_repl/app.py",
     ):
         assert wanted in names
     assert not [name for name in names if "/sim/" in name], "the simulator belongs to the tests"

@@ -67,7 +67,7 @@ def read(wire: Sequence[Any]) -> Message:
     assert frame is not None
     ((_, message),) = frame.body
     check(message)
-    return cast(Message, message)
+    return cast("Message", message)
 
 
 @pytest.mark.parametrize("type_", [each for each in MessageType if each != MessageType.SNAPSHOT])

@@ -9,68 +9,111 @@ from raftoral import (
     Checkpoint,
     Compute,
     Flow,
+    ForEach,
     Log,
     Money,
     ReceiveSignal,
     Registry,
-    Sleep,
     WorkflowFailed,
-    activity,
-    scope,
-    workflow,
+    current_attempt,
 )
+
+registry = Registry()
+PRICES = {"lamp": 30, "desk": 50}
 
 
 @dataclass(frozen=True)
 class Order:
     """What is bought."""
 
-    id: str
+    email: str
     items: list[str]
-    amount: Money
 
 
-@activity("stock.reserve")
+@registry.activity("stock.reserve")
 def reserve(item: str) -> str:
     """Reserve one item."""
+    if item == "desk" and current_attempt().attempt == 1:
+        raise ConnectionError("refused")
     return f"r-{item}"
 
 
-@activity("payments.charge")
-def charge(order_id: str, amount: Money) -> str:
-    """Charge the whole amount."""
-    return f"p-{order_id}-{amount}"
+@registry.activity("payments.charge")
+async def charge(email: str, amount: int) -> str:
+    """Return the key by which a provider would know this payment."""
+    return current_attempt().idempotency_key
 
 
-@workflow("order", version=1)
+def price(items: list[str]) -> int:
+    """Return the sum; it has a bug for an item without a price."""
+    total = 0
+    for item in items:
+        total += PRICES[item]
+    return total
+
+
+def reserved(item: str) -> Flow[str]:
+    """One branch."""
+    place = yield from Compute("place", reserve, item).retry(3)
+    return place.upper()
+
+
+@registry.workflow("order", version=1)
 def order(order: Order) -> Flow[str]:
-    """Reserve each item, wait for an approval, charge."""
+    """Reserve all items, wait for an approval, charge."""
     status = yield from Checkpoint("status", "received")
-    reservations = []
-    for item in order.items:
-        with scope(item):
-            done = yield from Compute("reservation", reserve, item).retry(3)
-            reservations.append(done)
+    places = yield from ForEach("items", order.items, reserved)
+    places.append("door")
     yield from status.set("reserved")
     approval = yield from ReceiveSignal("approve").timeout("2d")
     if approval is None:
-        raise WorkflowFailed("NotApproved", "nobody approved in time")
-    yield from Log(f"approved by {approval['by']}")
-    payment = yield from Compute("payment", charge, order.id, order.amount)
+        raise WorkflowFailed("NotApproved", "no approval came in time")
+    yield from Log(f"{order.email.upper()} approved by {approval['by']}")
+    payment = yield from Compute(
+        "payment",
+        charge,
+        order.email,
+        price(order.items),
+    ).at_most_once()
     yield from status.set("charged")
-    yield from Sleep("1h")
     return payment
 
 
-@workflow("hasty", version=1)
+@registry.workflow("order", version=2)
 def hasty(order: Order) -> Flow[str]:
-    """Charge before anything is reserved: what a history of `order` does not hold."""
-    status = yield from Checkpoint("status", "received")
-    payment = yield from Compute("payment", charge, order.id, order.amount)
-    yield from status.set("charged")
-    return payment
+    """Charge at once, which no history of version 1 does."""
+    yield from Checkpoint("status", "received")
+    return (yield from Compute("payment", charge, order.email, 1))
 
 
-registry = Registry(workflows=[order, hasty], activities=[reserve, charge])
+# The activities of workflows/checkout.rwf.
+@registry.activity("stock.hold")
+def hold(items: list[object]) -> str:
+    """Hold the goods."""
+    return "h-1"
 
-SAMPLE = Order("o-7719", ["lamp", "desk"], Money(Decimal("80.00"), "EUR"))
+
+@registry.activity("stock.free")
+def free(hold: str) -> None:
+    """Give them back."""
+
+
+@registry.activity("fraud.score")
+def score(email: str) -> Decimal:
+    """Answer last of the three checks; for Ann in percent, by mistake."""
+    import time
+
+    time.sleep(0.5)
+    return Decimal("12.0" if email.startswith("ann") else "0.6")
+
+
+@registry.activity("shipping.quote")
+def quote(count: int) -> Money:
+    """Return the fee."""
+    return Money(Decimal(5), "EUR")
+
+
+@registry.activity("card.charge")
+def pay(email: str, total: Money) -> str:
+    """Take the money."""
+    return "p-1"

@@ -42,9 +42,11 @@ class Program:
         """The imported files, by their path."""
         self.types: dict[Span, str] = {}
         """The types of the values of workflows, by where their names are declared."""
+        self.workflows: list[Workflow] = []
+        """What the checker knows of each of `units`."""
+        self.functions: Functions = {}
         self._load = load
         self._known = Known()
-        self._functions: Functions = {}
         self._files: dict[str, Definitions | None] = {}
         self._bytes = 0
 
@@ -54,7 +56,9 @@ class Program:
         definitions = self._file(tree, name, diagnostics, (name,))
         if definitions is None:
             return
-        bodies = [Workflow(w, definitions, diagnostics) for w in definitions.workflows]
+        bodies = self.workflows = [
+            Workflow(w, definitions, diagnostics) for w in definitions.workflows
+        ]
         for body in bodies:
             for variable in body.scope.everything:
                 self.types[variable.name.span] = show(variable.type)
@@ -68,7 +72,7 @@ class Program:
             return
         for body in bodies:
             check_size(body, diagnostics)
-        self.units = tuple(unit_of(body, source, self._functions) for body in bodies)
+        self.units = tuple(unit_of(body, source, self.functions) for body in bodies)
 
     def _check_tests(
         self, definitions: Definitions, diagnostics: Diagnostics, bodies: list[Workflow]
@@ -77,7 +81,7 @@ class Program:
 
         trials = [check_test(test, definitions, diagnostics, bodies) for test in definitions.tests]
         if not diagnostics.has_errors:
-            self.trials = tuple(closed_over(one, self._functions) for one in trials if one)
+            self.trials = tuple(closed_over(one, self.functions) for one in trials if one)
 
     # -------------------------------------------------------------- one file
     def _file(
@@ -98,8 +102,8 @@ class Program:
             steps.policy_of(probe, definitions, policy)
         _check_defaults(probe, definitions)
         for function in definitions.functions.values():
-            self._functions[function.key] = check_function(function, definitions, diagnostics)
-        check_calls(self._functions, path, diagnostics)
+            self.functions[function.key] = check_function(function, definitions, diagnostics)
+        check_calls(self.functions, path, diagnostics)
         return definitions
 
     def _imported(

@@ -35,6 +35,13 @@ def unit_of(w: Workflow, source: Source, functions: Functions) -> Unit:
     return _Maker(w, functions).unit(source)
 
 
+def types_of(w: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
+    """Return the records and enums that these types reach, as a unit keeps them."""
+    maker = _Maker(w, {})
+    maker.kinds += kinds
+    return maker.types()
+
+
 class _Maker:
     def __init__(self, w: Workflow, functions: Functions) -> None:
         self.w = w

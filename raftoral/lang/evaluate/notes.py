@@ -19,6 +19,15 @@ class Notes:
     reached: set[int] = field(default_factory=set)
     taken: set[tuple[int, int]] = field(default_factory=set)
 
+    def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
+        """Return what runs a statement and what takes its answer, so that it is noted."""
+
+        def noting(f: Frame) -> Any:
+            self.reached.add(number)
+            return run(f)
+
+        return noting, accept
+
 
 class Noting:
     """Makes closures of one statement note what they do; without ``notes`` they stay as they are."""
@@ -33,17 +42,11 @@ class Noting:
         """Return whether anything is noted."""
         return self._notes is not None
 
-    def reached(self, run: Any) -> Any:
-        """Return the closure of the statement, which notes that it is reached."""
+    def reached(self, run: Any, accept: Any) -> tuple[Any, Any]:
+        """Return the closures of the statement; see `Notes.statement`."""
         if self._notes is None:
-            return run
-        seen, number = self._notes.reached, self._number
-
-        def noting(f: Frame) -> Any:
-            seen.add(number)
-            return run(f)
-
-        return noting
+            return run, accept
+        return self._notes.statement(self._number, run, accept)
 
     def way(self, way: int, run: Any) -> Any:
         """Return the closure of a block, which notes that the way to it is taken."""

@@ -92,7 +92,7 @@ class Compiler:
             self.number += 1
             self.noting = noting = Noting(self.notes if count else None, number)
             kind, run, accept = self.statement(statement, count=count)
-            steps.append((kind, number, noting.reached(run), accept))
+            steps.append((kind, number, *noting.reached(run, accept)))
         if any(kind != PURE for kind, *_ in steps):
             return FLOW, flows.flow_block(tuple(steps))
         return PURE, flows.pure_block(tuple((n, run) for _, n, run, _ in steps), count=count)

@@ -506,7 +506,11 @@ class Executor:
         if own.meaning_hash not in self._revisions:
             self._revisions[own.meaning_hash] = self._port.last_revision(run)
         new, index = self._revisions[own.meaning_hash]
-        if new is None or new.meaning_hash in (own.meaning_hash, live.unfit) or not live.core.idle():
+        if (
+            new is None
+            or new.meaning_hash in (own.meaning_hash, live.unfit)
+            or not live.core.idle()
+        ):
             return False
         if why := self._loader.missing(new) or self._unfit(live, new, other_undo=True):
             log.warning("run %s stays on the code that %s had before: %s", run.id, new, why)

@@ -11,17 +11,31 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import astuple, fields
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.convert import from_plain
 from raftoral.errors import CorruptionError, InvalidInput
 from raftoral.runtime.views import HistoryView
 
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.registry.definition import Definition
+
 FORMAT: Final = 1
 NAMES: Final = tuple(field.name for field in fields(HistoryView))
 FIELDS_MIN: Final = 11
 """How many fields format 1 began with; files from before the first release have fewer."""
+
+
+def exported(
+    run_id: str, code: Definition, events: Sequence[bytes], times: Sequence[int]
+) -> HistoryView:
+    """Return a history that was made without a cluster, with its code."""
+    head = run_id, code.name, code.version, code.meaning_hash, 1
+    digest = hashlib.sha256(b"".join(events)).hexdigest()
+    return HistoryView(*head, [*events], [*times], digest, code.kind, code.source, code.ir)
 
 
 def write_rhx(view: HistoryView) -> bytes:
@@ -31,7 +45,11 @@ def write_rhx(view: HistoryView) -> bytes:
 
 def read_rhx(data: bytes) -> HistoryView:
     """Return the history of an export; `CorruptionError` for anything else."""
-    match unpack_record(data):
+    try:
+        record = unpack_record(data) if b"rhx" in data[:8] else []
+    except CorruptionError:
+        raise CorruptionError("the export is cut off or damaged; export the run again") from None
+    match record:
         case ["rhx", int(number), *_] if number != FORMAT:
             raise CorruptionError(f"the export has format {number}; this version reads {FORMAT}")
         case ["rhx", _, *values] if len(values) < FIELDS_MIN:
@@ -47,7 +65,7 @@ def read_rhx(data: bytes) -> HistoryView:
 
 def _checked(values: list[object]) -> HistoryView:
     try:
-        view = cast(HistoryView, from_plain(dict(zip(NAMES, values, strict=False)), HistoryView))
+        view = cast("HistoryView", from_plain(dict(zip(NAMES, values, strict=False)), HistoryView))
     except InvalidInput as error:
         raise CorruptionError(f"the export is damaged: {error}") from None
     if hashlib.sha256(b"".join(view.events)).hexdigest() != view.sha256:

@@ -1,0 +1,230 @@
+"""What a debugger asks of a workflow's text: the value of an expression at a statement, and values as literals.
+
+Expressions go through the checker and the evaluator of the language, so they mean what they mean in a program.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from contextlib import suppress
+from datetime import datetime
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.lang import imports, types
+from raftoral.lang.boundary import Decoder
+from raftoral.lang.builtins import NAMES
+from raftoral.lang.check.expressions import Expressions
+from raftoral.lang.check.functions import closed
+from raftoral.lang.check.nodes import numbered
+from raftoral.lang.check.program import Program
+from raftoral.lang.check.units import types_of
+from raftoral.lang.diagnostics import Diagnostics, Enough
+from raftoral.lang.evaluate.effects import Waiting
+from raftoral.lang.evaluate.expressions import Around
+from raftoral.lang.evaluate.frames import Meter, Sound
+from raftoral.lang.evaluate.program import Compiler
+from raftoral.lang.parse import parse, parse_expression
+from raftoral.lang.render import render_all
+from raftoral.lang.scope import Scope
+from raftoral.lang.source import Source
+from raftoral.replay.text import text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.lang.compile import Load
+    from raftoral.lang.definitions import Field
+    from raftoral.lang.evaluate.frames import Frame, Pure
+    from raftoral.lang.scope import Variable
+    from raftoral.lang.types import Type
+
+
+class Typed(NamedTuple):
+    """A value with its type; as `json` it is shown as it is stored."""
+
+    value: Any
+    type: Type = types.JSON
+
+
+class Inspector:
+    """One workflow of a text: that version, or else the newest. The lines of `unit` are those of this very text.
+
+    Raises `UsageError` if the text does not compile, or has no such workflow.
+    """
+
+    def __init__(self, source: Source, load: Load | None, name: str, version: int) -> None:
+        self.source, files = imports.split(source.clean())
+        self._program = Program(lambda path: files.get(path) or (load(path) if load else None))
+        diagnostics = Diagnostics()
+        with suppress(Enough):
+            if (tree := parse(self.source, diagnostics)) is not None:
+                self._program.check(tree, self.source, diagnostics)
+        if diagnostics.has_errors:
+            report = render_all(diagnostics.all(), self.source).rstrip()
+            raise UsageError(f"{source.path} does not compile\n{report}")
+        units = self._program.units
+        named = [unit for unit in units if unit.name == name]
+        if not named:
+            known = ", ".join(unit.name for unit in units) or "none"
+            raise UsageError(f"{source.path} has no workflow {name}; it has {known}")
+        self.unit = max(named, key=lambda unit: (unit.version == version, unit.version))
+        self.workflow = self._program.workflows[units.index(self.unit)]
+        self.imported = self._program.sources
+        self._definitions = self.workflow.definitions
+        self._visible: dict[int, list[Variable]] = {}
+        self._compiled: dict[object, tuple[Pure, Type, int] | str] = {}
+
+    # -------------------------------------------------------------- expressions
+    def _in_sight(self, at: int) -> list[Variable]:
+        if at not in self._visible:
+            declared = self.workflow.scope.everything
+            self._visible[at] = [
+                v for v in declared if 0 <= v.first <= at <= v.last and v.name.text != "_"
+            ]
+        return self._visible[at]
+
+    def variables(self, frame: Frame) -> dict[str, Typed]:
+        """Return the variables that are in sight at the statement where a frame stands."""
+        return {
+            v.name.text: Typed(
+                frame[v.slot].value if v.role == "checkpoint" else frame[v.slot], v.type
+            )
+            for v in self._in_sight(frame[0].at)
+        }
+
+    def evaluate(self, text: str, frame: Frame, wanted: Type | None = None) -> Typed:
+        """Return the value of an expression, which must fit ``wanted``; the frame stays as it is.
+
+        An optional variable that has a value here needs no `?.`. Raises `UsageError` for a mistake in the text, and
+        `WorkflowFailed` if the expression fails.
+        """
+        values = [each.value for each in self.variables(frame).values()]
+        key = text, frame[0].at, wanted, tuple(value is not None for value in values)
+        if key not in self._compiled:
+            made = self._compile(*key[:3], (False,) * len(values))
+            self._compiled[key] = self._compile(*key) if isinstance(made, str) else made
+        found = self._compiled[key]
+        if isinstance(found, str):
+            raise UsageError(found)
+        run, kind, slots = found
+        meter = Meter(self.unit.fuel, frame[0].shared)
+        with Sound(meter):
+            return Typed(run([meter, *values, *[None] * slots]), kind)
+
+    def _compile(
+        self, text: str, at: int, wanted: Type | None, present: tuple[bool, ...]
+    ) -> tuple[Pure, Type, int] | str:
+        """Return closure, type and number of slots of an expression, or its first mistake."""
+        diagnostics = self._definitions.diagnostics = Diagnostics()
+        checker = Expressions(self._definitions, diagnostics, Scope(diagnostics, "this frame"))
+        checker.shapes, checker.own = self.workflow.shapes, self.workflow.own
+        for v, is_present in zip(self._in_sight(at), present, strict=True):
+            checker.scope.declare(v.name, types.required(v.type) if is_present else v.type, "input")
+        with suppress(Enough):
+            if (tree := parse_expression(Source("", text), diagnostics)) is not None:
+                kind, ir = (
+                    (wanted, checker.value(tree, wanted, "the value"))
+                    if wanted
+                    else checker.expr(tree)
+                )
+        for one in diagnostics.all():
+            if one.severity == "error":
+                return f"{one.message}; {one.label}" if one.label.endswith("?") else one.message
+        functions = self._program.functions
+        numbers, called = closed(checker.calls, functions)
+        decoded = [*checker.decoded, *(each for key in numbers for each in functions[key].decoded)]
+        records, enums = types_of(self.workflow, decoded)
+        compiler = Compiler(self.unit)
+        compiler.around = Around(Decoder(dict(records), dict(enums), strict=False))
+        compiler.functions_of(called)
+        return compiler.expr(numbered(ir, numbers)), kind, len(checker.scope.everything)
+
+    def names(self) -> list[str]:
+        """Return what an expression can name beside variables: functions, constants, types and enum cases."""
+        tables = ("functions", "constants", "records", "errors")
+        found = [*NAMES, *(name for table in tables for name in self._definitions.names(table))]
+        for enum in self._definitions.names("enums"):
+            found += [f"{enum}.{case}" for case in self._definitions.find("enums", enum).cases]
+        return sorted(found)
+
+    # -------------------------------------------------------------- values
+    def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
+        """Yield the fields or items of a value, by their names, keys or numbers."""
+        value, kind, known = whole.value, types.required(whole.type), self._definitions.known
+        fields: Mapping[str, Field] = {}
+        if isinstance(value, Waiting):
+            value, kind = {"token": value.pending.token}, types.JSON
+        elif isinstance(value, WorkflowFailed):
+            fields = known.errors[value.name].fields if value.name in known.errors else {}
+            declared = {name: value.details.get(name) for name in fields}
+            value = declared | ({"message": value.message} if value.message else {})
+        elif isinstance(kind, types.EnumType | types.OutcomeType) and isinstance(value, list):
+            case, value = value
+            if isinstance(kind, types.EnumType):
+                fields = known.enums[kind.name].cases[case].fields
+        elif shape := self.workflow.shape(kind):
+            fields = shape.fields
+        item = getattr(kind, "item", types.JSON)
+        if isinstance(value, list):
+            yield from ((str(at), Typed(one, item)) for at, one in enumerate(value))
+        elif isinstance(value, dict):
+            yield from ((n, Typed(value[n], f.type)) for n, f in fields.items() if n in value)
+            yield from ((n, Typed(one, item)) for n, one in value.items() if n not in fields)
+
+    def literal(self, whole: Typed) -> Iterator[str]:
+        """Yield a value as the language writes it, piece by piece, so that a caller can stop early."""
+        value, kind = whole.value, types.required(whole.type)
+        if value is None or isinstance(value, bool):
+            yield str(value).lower()
+        elif isinstance(value, WorkflowFailed):
+            yield from self._listed(f"{self.named('errors', value.name)}(", whole, ")")
+        elif isinstance(kind, types.EnumType | types.OutcomeType):
+            yield self.named("enums", getattr(kind, "name", "outcome"))
+            if isinstance(value, str):
+                yield f".{value}"
+            else:
+                yield from self._listed(f".{value[0]}(", whole, ")")
+        elif isinstance(kind, types.RecordType) and isinstance(value, dict):
+            is_record = kind.name in self._definitions.known.records
+            yield from self._listed(f"{self.named('records', kind.name) * is_record}(", whole, ")")
+        elif isinstance(value, list):
+            yield from self._listed("[", whole, "]")
+        elif isinstance(value, dict | Waiting):
+            yield from self._listed("{", whole, "}")
+        else:
+            yield _simple(value)
+
+    def _listed(self, opening: str, whole: Typed, closing: str) -> Iterator[str]:
+        yield opening
+        for at, (name, part) in enumerate(self.parts(whole)):
+            yield ", " if at else ""
+            if closing != "]":
+                yield f"{name if closing == ')' else _simple(name)}: "
+            yield from self.literal(part)
+        yield closing
+
+    def named(self, table: str, name: str) -> str:
+        """Return how this file calls a definition: behind the name of its import, if it has one."""
+        for alias, other in self._definitions.imports.items():
+            if name in getattr(other, table):
+                return f"{alias}.{name}"
+        return name
+
+
+def _simple(value: object) -> str:
+    match value:
+        case str():
+            text = value.translate({ord(c): f"\\{c}" for c in '\\"{}'} | {10: "\\n", 9: "\\t"})
+            if not text.isprintable():
+                text = "".join(c if c.isprintable() else f"\\u{{{ord(c):x}}}" for c in text)
+            return f'"{text}"'
+        case Decimal():
+            return f"{value:f}" if "." in f"{value:f}" else f"{value:f}.0"
+        case datetime():
+            return f'decode(timestamp, "{text_of(value)}")'
+        case bytes():
+            return f'decode(bytes, "{b64encode(value).decode()}")'
+        case _:
+            return text_of(value)

@@ -1,0 +1,29 @@
+"""For pytest: a failed test leaves the histories of its last runs, and the report has the commands that open them.
+
+pytest loads this in every project that has Raftoral installed, so it imports nothing of Raftoral by itself.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the commands to the report of a test that has failed."""
+    report = yield
+    if (failed := sys.modules.get("raftoral.testing.failed")) is not None:
+        if report.failed and failed.RECENT:
+            commands = [failed.keep(item.name, *each) for each in failed.RECENT]
+            report.sections.append(("step through it", "\n".join(dict.fromkeys(commands))))
+        if report.when == "teardown":
+            failed.RECENT.clear()
+    return report

@@ -1,0 +1,51 @@
+"""Keeps the history of a test that has failed, for the debugger."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections import deque
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.replay.effects import Workflow
+from raftoral.runtime.services.rhx import write_rhx
+
+if TYPE_CHECKING:
+    from raftoral.runtime.views import HistoryView
+
+FOLDER: Final = Path(".raftoral", "failed")
+
+RECENT: Final[deque[tuple[HistoryView, Any]]] = deque(maxlen=3)
+"""The last runs of `raftoral.testing.run` with their code; only pytest knows whether their test fails."""
+
+
+def keep(title: str, history: HistoryView, code: object) -> str:
+    """Write a history below the current folder; return the command that opens it, or why that failed.
+
+    ``code`` is its Python workflow, or the path of its `.rwf` file. With anything else it opens on its own text.
+    """
+    file = (
+        FOLDER / f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-'):.80}-{history.sha256[:6]}.rhx"
+    )
+    try:
+        FOLDER.mkdir(parents=True, exist_ok=True)
+        (FOLDER / ".gitignore").write_text("*\n")
+        file.write_bytes(write_rhx(history))
+    except OSError as error:
+        return f"cannot keep the history in {FOLDER}: {error.strerror}"
+    words = ["raftoral", "repl", str(file)]
+    if isinstance(code, Workflow):
+        function = code.function
+        if "<locals>" in function.__qualname__:
+            return f"{file} has the history; to open it, define {code.name} at the top of a module"
+        home = (
+            function.__module__
+            if "." in function.__module__
+            else os.path.relpath(function.__code__.co_filename)
+        )
+        words += ["--app", f"{home}:{function.__name__}"]
+    elif isinstance(code, str) and code.endswith(".rwf"):
+        words += ["--on", code]
+    return shlex.join(words)

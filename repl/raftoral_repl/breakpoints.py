@@ -1,0 +1,130 @@
+"""Breakpoints, watchpoints and catchpoints. Each is the set of stops that it hits, so it works in both directions."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, get_args
+
+from raftoral.errors import UsageError
+from raftoral.replay.history import Event
+from raftoral_repl.trace import path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral_repl.code import Frame
+    from raftoral_repl.trace import Trace
+
+EVENT_KINDS = sorted(f"event:{kind.__name__}" for kind in get_args(Event))
+
+
+@dataclass(eq=False)
+class Breakpoint:
+    """Where moves stop: at a place (see `stops_at`), when an expression changes, or when an error is raised."""
+
+    kind: Literal["break", "watch", "catch"]
+    what: str
+    condition: str = ""
+    once: bool = False
+    enabled: bool = True
+    _known: tuple[Trace, dict[int, str]] | None = field(default=None, repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.what or 'any error'}{self.condition and ' if '}{self.condition}"
+
+    def check(self, trace: Trace) -> None:
+        """Find its stops now; `UsageError` if its place or expression means nothing in the trace."""
+        if self.kind == "watch":
+            hits = _changes(trace, self.what)
+        elif self.kind == "catch":
+            raised = ((at, stop.error) for at, stop in enumerate(trace.stops) if stop.error)
+            hits = {at: "" for at, error in raised if self.what in ("", error.partition(":")[0])}
+        else:
+            hits = dict.fromkeys(stops_at(trace, self.what), "")
+        if self.condition and hits:
+            found = trace.visit(
+                (trace.stops[at].statement for at in hits),
+                lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
+            )
+            if found and not any(isinstance(each, bool) for each in found.values()):
+                raise UsageError(f"the condition fails there: {next(iter(found.values()))}")
+            hits = {
+                at: words
+                for at, words in hits.items()
+                if found.get(trace.stops[at].statement) is True
+            }
+        self._known = trace, hits
+
+    def hits(self, trace: Trace) -> dict[int, str]:
+        """Return its stops, each with what there is to say. A fork may have none of them."""
+        if self._known is None or self._known[0] is not trace:
+            with suppress(UsageError):
+                self.check(trace)
+            if self._known is None or self._known[0] is not trace:
+                self._known = trace, {}
+        return self._known[1]
+
+
+def line_of(place: str) -> tuple[str, int] | None:
+    """Return file and line of ``12`` or ``app.py:12``; None for another text."""
+    found = re.fullmatch(r"(?:(.*):)?([0-9]{1,9})", place)
+    return None if found is None else (found[1] or "", int(found[2]))
+
+
+def stops_at(trace: Trace, place: str) -> list[int]:
+    """Return the stops at a line, or at the events of a key, an activity or a kind (``event:TimerFired``).
+
+    A line or a kind may have none. Raises `UsageError` for a name that the history does not have.
+    """
+    if line := line_of(place):
+        file = line[0] or trace.code.file
+        same = {each for each in {stop.file for stop in trace.stops} if _is_file(each, file)}
+        stops = enumerate(trace.stops)
+        return [
+            at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in same
+        ]
+    pairs = zip(trace.event_stops, trace.events, strict=False)
+    found = [at for at, event in pairs if place in _names(trace, event)]
+    if not found and place not in EVENT_KINDS:
+        raise UsageError(
+            f"no event of this history is called `{place}`{near(place, places(trace))}"
+        )
+    return found
+
+
+def places(trace: Trace) -> list[str]:
+    """Return the keys, activities and kinds of events that a history has."""
+    return [*dict.fromkeys(name for event in trace.events for name in _names(trace, event) if name)]
+
+
+def near(word: str, known: Iterable[str]) -> str:
+    """Return ``; did you mean ...?``, or nothing if no known word is like it."""
+    return "".join(f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1))
+
+
+def _names(trace: Trace, event: Event) -> tuple[str, ...]:
+    path = path_of(event)
+    key = path if path.startswith("undo/") else path.rpartition("/")[2]
+    return key, path, trace.name_of(path), f"event:{type(event).__name__}"
+
+
+def _is_file(file: str, named: str) -> bool:
+    return f"/{file}".endswith(f"/{named}") or Path(file).resolve() == Path(named).resolve()
+
+
+def _changes(trace: Trace, expression: str) -> dict[int, str]:
+    """Return the statements that change the value of an expression, as each frame sees it."""
+    texts, hits = trace.texts(expression), {}
+    last: dict[Frame, int] = {}
+    for at, stop in enumerate(trace.stops):
+        if stop.kind == "statement":
+            before, last[stop.frame] = last.get(stop.frame), at
+            if before is not None and at in texts and texts.get(before) != texts[at]:
+                hits[before] = f"this statement makes it {texts[at]:.80}" + (
+                    f" (was {texts[before]:.80})" if before in texts else ""
+                )
+    return hits

@@ -1,0 +1,100 @@
+"""The commands of the debugger, a module for each group; `execute` runs one line."""
+
+from __future__ import annotations
+
+import re
+from textwrap import fill
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+from raftoral_repl.breakpoints import near
+from raftoral_repl.commands import change, keep, load, look, move, stop
+from raftoral_repl.commands.table import COMMANDS, command
+from raftoral_repl.words import printable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral_repl.commands.table import Command, Output
+    from raftoral_repl.session import Session
+    from raftoral_repl.words import Line
+
+GROUPS: Final = [
+    each.__name__.rpartition(".")[2] for each in (load, move, stop, look, change, keep)
+]
+_NOT_IN_SCRIPTS: Final = ("script", "export", "record-test", "help", "follow", "runs")
+_OPERATOR: Final = re.compile(r"[=!<>]=|[<>*+%-] |(and|or|in|is) ")
+
+
+def execute(session: Session, line: str) -> Iterator[Line]:
+    """Run a command, or print an expression; an empty line repeats the last move.
+
+    Raises `RaftoralError` for what cannot be done, and `EOFError` for `quit`.
+    """
+    line = line.strip() or next(
+        (each for each in reversed(session.typed) if move.is_move(each)), "step"
+    )
+    if line.startswith("#"):
+        return
+    found, rest = _parsed(session, re.sub(r"^\?\s*", "help ", line))
+    if found.name != "yes":
+        session.unconfirmed = ""
+    if (rest and not found.usage) or (not rest and found.usage and found.usage[0] != "["):
+        raise UsageError(f"write: {found.name} {found.usage}".rstrip())
+    yield from printable(found.run(session, rest))
+    if found.name not in _NOT_IN_SCRIPTS:
+        session.typed.append(f"{found.name} {rest}".rstrip())
+
+
+def named(word: str) -> list[Command]:
+    """Return the command with this name or alias, or else all that begin so."""
+    exact = [each for each in COMMANDS.values() if word == each.name or word in each.aliases]
+    return exact or [each for name, each in COMMANDS.items() if name.startswith(word)]
+
+
+def _parsed(session: Session, line: str) -> tuple[Command, str]:
+    word, *more = line.split(None, 1)
+    found, rest = named(word), "".join(more)
+    is_exact = any(word == each.name or word in each.aliases for each in found)
+    is_variable = (
+        session.opened is not None and word in session.trace.stops[session.focus].variables
+    )
+    if is_variable and re.match(r"=[^=]", rest):
+        raise UsageError(
+            "variables follow from the history; change an answer in it: edit KEY result = ..."
+        )
+    if is_variable and (not is_exact or _OPERATOR.match(rest)):
+        return COMMANDS["print"], line
+    if len(found) == 1:
+        return found[0], rest
+    if found:
+        raise UsageError(f"`{word}` can be {', '.join(each.name for each in found)}")
+    if re.fullmatch(r"[a-z_-]+", word) and word not in ("not", "if", "true", "false", "none"):
+        raise UsageError(
+            f"`{word}` is no command and no variable here{near(word, COMMANDS) or '; try `help`'}"
+        )
+    return COMMANDS["print"], line
+
+
+@command("help h", "[COMMAND|GROUP]")
+def _help(session: Session, word: str) -> Output:
+    """List the commands, or explain some."""
+    if not word:
+        for group in GROUPS:
+            names = " ".join(name for name, each in COMMANDS.items() if each.group == group)
+            yield fill(f"{group:7} {names}", 78, subsequent_indent=" " * 8, break_on_hyphens=False)
+        yield "`help step` explains a command, `help move` a group. `quit` leaves."
+        yield "Any other line is an expression. An empty line repeats the last move."
+        return
+    found = [each for each in COMMANDS.values() if each.group == word] or named(word)
+    if not found:
+        raise UsageError(f"there is no command `{word}`{near(word, COMMANDS)}")
+    for each in found:
+        yield f"{' | '.join([each.name, *each.aliases])} {each.usage}"
+        yield fill(each.help, 78, initial_indent="    ", subsequent_indent="    ")
+
+
+@command("quit q exit")
+def _quit(session: Session, _: str) -> Output:
+    """Leave the debugger."""
+    raise EOFError

@@ -1,0 +1,123 @@
+"""Commands that write files, and the expectations of scripts."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+from raftoral.runtime.services.rhx import exported, write_rhx
+from raftoral_repl import words
+from raftoral_repl.breakpoints import line_of, stops_at
+from raftoral_repl.commands.table import Unexpected, command, number
+from raftoral_repl.recording import test_of
+from raftoral_repl.redacting import redacted
+
+if TYPE_CHECKING:
+    from raftoral_repl.commands.table import Output
+    from raftoral_repl.session import Session
+
+
+def _write(name: str, data: bytes, mode: str = "xb") -> None:
+    try:
+        with Path(name).open(mode) as file:
+            file.write(data)
+    except FileExistsError:
+        raise UsageError(f"{name} exists; choose another name") from None
+    except (OSError, ValueError) as error:
+        raise UsageError(f"cannot write {name}: {getattr(error, 'strerror', error)}") from None
+
+
+@command("record-test", '"TITLE" [FILE]')
+def _record_test(session: Session, rest: str) -> Output:
+    """Write this history as a `test` block or a pytest function, and add it to a file. The test is run first."""
+    try:
+        title, *files = shlex.split(rest)
+    except ValueError:
+        files = ["", ""]
+    if len(files) > 1 or (
+        files and not files[0].endswith(Path(session.trace.code.file).suffix or ".rwf")
+    ):
+        raise UsageError(
+            'write: record-test "a title in quotes" FILE, with a file in the language of the run'
+        )
+    text = test_of(session.run.current, title, Path(files[0]) if files else None)
+    if files:
+        _write(files[0], text.encode(), "ab")
+    yield words.Line(text.strip(), "source")
+    yield words.Line(
+        f"this test passes{''.join(f'; it is added to {each}' for each in files)}", "note"
+    )
+
+
+@command("export", "FILE.rhx [--redact FIELD,...]")
+def _export(session: Session, rest: str) -> Output:
+    """Write this history to a file. Redacted fields, inputs and steps get made-up values, and it still replays."""
+    file, option, names = (part.strip() for part in rest.partition("--redact"))
+    if not file.endswith(".rhx") or (option and not names):
+        raise UsageError("write: export FILE.rhx, or export FILE.rhx --redact card,email")
+    trace = session.trace
+    run_id, events = (
+        redacted(trace, set(re.split(r"[\s,]+", names))) if names else (trace.run_id, trace.history)
+    )
+    _write(
+        file, write_rhx(exported(run_id, trace.code.definition, events, session.run.current.times))
+    )
+    yield f"{len(events):,} events written to {file}"
+
+
+@command("script save", "FILE")
+def _script(session: Session, file: str) -> Output:
+    """Write the commands of this session to a file, for `raftoral debug --script`."""
+    _write(file, "".join(f"{line}\n" for line in session.typed).encode())
+    yield f"{len(session.typed)} commands written to {file}"
+
+
+@command("expect", "EXPR")
+def _expect(session: Session, text: str) -> Output:
+    """Fail the script unless an expression is true here."""
+    code = session.trace.code
+    if session.trace.look(
+        session.focus, lambda scope: code.evaluate(text, scope).value is not True
+    ):
+        variables = session.trace.stops[session.focus].variables
+        seen = "".join(
+            f"; {name} = {variables[name]}"
+            for name in re.findall(r"\w+", text)
+            if name in variables
+        )
+        raise Unexpected(f"this is not true{seen}")
+    yield "ok"
+
+
+@command("expect-stop", "break:N|LINE|KEY|raise|end")
+def _expect_stop(session: Session, where: str) -> Output:
+    """Fail the script unless the last move has ended there."""
+    if found := re.fullmatch(r"(?:break|watch|catch):(\d+)", where):
+        holds = found[1] in (str(which) for which, _ in session.hit)
+    elif where in ("raise", "end"):
+        holds = session.stop.kind == where
+    else:
+        holds = (session.stop.statement if line_of(where) else session.at) in stops_at(
+            session.trace, where
+        )
+    if not holds:
+        raise Unexpected(
+            f"the run stands at {words.place(session.stop)}, after {session.stop.position} events"
+        )
+    yield "ok"
+
+
+@command("expect-diverge", "[at N]")
+def _expect_diverge(session: Session, rest: str) -> Output:
+    """Fail the script unless the code does not follow this history, at that event."""
+    at = session.trace.stops[-1].position
+    wanted = number(rest.removeprefix("at").strip(), "an event") if rest else at
+    if not session.trace.diverges:
+        raise Unexpected("the code follows the whole history")
+    session.run.current.may_diverge = True
+    if wanted != at:
+        raise Unexpected(f"it diverges at event {at}")
+    yield "ok"

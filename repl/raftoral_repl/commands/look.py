@@ -1,0 +1,243 @@
+"""Commands that show the run and compare; they change nothing."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from difflib import unified_diff
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+from raftoral.replay import history as h
+from raftoral.replay.failures import as_error
+from raftoral.replay.text import short, text_of
+from raftoral.replay.waits import describe_waiting
+from raftoral.replay.wording import describe, describe_call
+from raftoral.values import format_span, span_of
+from raftoral_repl import words
+from raftoral_repl.breakpoints import stops_at
+from raftoral_repl.commands.move import stop_of
+from raftoral_repl.commands.table import command, number
+from raftoral_repl.trace import path_of
+from raftoral_repl.words import Line
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.lang.inspecting import Typed
+    from raftoral_repl.code import Code
+    from raftoral_repl.commands.table import Output
+    from raftoral_repl.session import Session
+
+AROUND: Final = 20
+"""How many events or steps are listed on each side of the current one."""
+BAR: Final = 30
+
+
+@command("vars v a args locals")
+def _vars(session: Session, _: str) -> Output:
+    """Show the variables of this frame. Long values are cut; `print` shows them."""
+    variables = session.trace.stops[session.focus].variables
+    yield from [f"{name} = {text}" for name, text in variables.items()] or ["no variables here"]
+
+
+@command("print p", "EXPR")
+def _print(session: Session, text: str) -> Output:
+    """Show the value of an expression, in the language of the run."""
+    code = session.trace.code
+    yield session.trace.look(session.focus, lambda scope: code.text(code.evaluate(text, scope)))
+
+
+@command("pp", "EXPR")
+def _pp(session: Session, text: str) -> Output:
+    """Show a large value with a line for each of its parts."""
+    code = session.trace.code
+    yield from session.trace.look(
+        session.focus, lambda scope: [*_tree(code, text, code.evaluate(text, scope), "")]
+    )
+
+
+def _tree(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
+    parts = [*code.parts(value)] if len(code.text(value, 60)) > 60 and len(indent) < 12 else []
+    yield f"{indent}{name}: {code.type_of(value) if parts else code.text(value)}"
+    for key, part in parts:
+        yield from _tree(code, key, part, f"{indent}  ")
+
+
+@command("whatis", "EXPR")
+def _whatis(session: Session, text: str) -> Output:
+    """Show the type of an expression."""
+    code = session.trace.code
+    yield session.trace.look(session.focus, lambda scope: code.type_of(code.evaluate(text, scope)))
+
+
+@command("display", "[EXPR]")
+def _display(session: Session, text: str) -> Output:
+    """Show an expression after each move."""
+    if text and session.trace.texts(text) and text not in session.displays:
+        session.displays.append(text)
+    values = session.displayed()
+    yield from (f"{each}: {values.get(each, 'no value here')}" for each in session.displays)
+
+
+@command("undisplay", "[EXPR]")
+def _undisplay(session: Session, text: str) -> Output:
+    """End one `display`, or all."""
+    session.displays = [each for each in session.displays if text not in ("", each)]
+    return _display(session, "")
+
+
+@command("list l ll", "[LINE[, LAST]]")
+def _list(session: Session, rest: str) -> Output:
+    """Show the source around this statement, or around a line."""
+    stop = session.trace.stops[session.focus]
+    lines = session.trace.code.lines(stop.file)
+    given = [number(each, "a line") for each in rest.replace(",", " ").split()] or [stop.line]
+    first, last = given[:2] if len(given) > 1 else (given[0] - 5, given[0] + 5)
+    if first > len(lines):
+        raise UsageError(f"{stop.file} has {len(lines)} lines")
+    for at in range(max(1, first), min(len(lines), last) + 1):
+        yield Line(f"{at:>4} {'->' if at == stop.line else '  '} {lines[at - 1]}", "source")
+
+
+@command("where w bt")
+def _where(session: Session, _: str) -> Output:
+    """List the frames: this one, those around it, and those of the other branches."""
+    for count, at in enumerate(session.frames()):
+        stop = session.trace.stops[at]
+        yield f"{'>' if at == session.focus else ' '} {count} {words.place(stop)}: {words.statement(session.trace, stop)}"
+
+
+@command("history", "[all|/TEXT|KEY|event:KIND]")
+def _history(session: Session, rest: str) -> Output:
+    """List the events around this one with their times, or all, or those that match."""
+    trace, here = session.trace, session.stop.position
+    chosen: Sequence[int] = range(len(trace.events))
+    if not rest:
+        chosen = chosen[max(0, here - AROUND) : here + AROUND]
+    elif rest[0] == "/":
+        chosen = [at for at in chosen if rest[1:].lower() in describe(trace.events[at]).lower()]
+    elif rest != "all":
+        chosen = [
+            trace.stops[at].position
+            for at in stops_at(trace, rest)
+            if trace.stops[at].kind == "event"
+        ]
+    yield from (
+        f"{'>' if at == here else ' '}{words.event(session.run.current, at)}" for at in chosen
+    )
+    if len(chosen) < len(trace.events):
+        yield Line(f"{len(chosen):,} of {len(trace.events):,} events", "note")
+
+
+@command("show", "N")
+def _show(session: Session, which: str) -> Output:
+    """Show one event with all its fields."""
+    at = number(which, "an event", len(session.trace.events))
+    event = session.trace.events[at]
+    yield f"{type(event).__name__} at {words.instant(session.run.current.times[at])}"
+    for name, value in event._asdict().items():
+        yield f"  {name}: {describe_call(value) if name == 'call' else text_of(value)}"
+
+
+@command("timeline")
+def _timeline(session: Session, _: str) -> Output:
+    """Draw when the steps around this one began, and how long they took."""
+    history = session.run.current
+    spans = history.spans()
+    behind = sum(at < session.at for at, _ in history.trace.asked.values())
+    shown = [*spans.items()][max(0, behind - AROUND) : behind + AROUND]
+    start = min((began for _, (began, _) in shown), default=0)
+    whole = max(1, max((ended for _, (_, ended) in shown), default=0) - start)
+    for path, (began, ended) in shown:
+        left, right = (min(BAR - 1, (each - start) * BAR // whole) for each in (began, ended))
+        took = "open" if path in history.trace.waits else format_span(span_of(ended - began))
+        yield f"{words.since_start(history, began):>9} |{' ' * left + '#' * (right - left + 1):{BAR}}| {path} {took}"
+    if not shown:
+        yield "the run has waited for nothing"
+
+
+@command("mailbox")
+def _mailbox(session: Session, _: str) -> Output:
+    """List the signals and updates that the code has not taken yet. A history knows only those that it takes later."""
+    history = session.run.current
+    found = [
+        f"taken later: {words.event(history, at).strip()}"
+        for at, event in enumerate(history.trace.events)
+        if at >= session.stop.position and isinstance(event, h.SignalReceived | h.UpdateAnswered)
+    ]
+    found += [f"never taken: {name} {short(payload)}" for name, payload in history.mail]
+    yield from found or ["the code takes no more signals or updates in this history"]
+
+
+@command("timers")
+def _timers(session: Session, _: str) -> Output:
+    """List the timers, deadlines and pauses before a retry that run now."""
+    history = session.run.current
+    with closing(session.trace.replay(session.stop.position)) as replay:
+        found = [
+            f"{words.instant(due)} ({words.since_start(history, due)}) {what} {describe_waiting(wait)}"
+            for wait in replay.waits.values()
+            for field, what in (("due", "ends"), ("not_before", "retries"))
+            if (due := getattr(wait, field, None))
+        ]
+    yield from sorted(found) or ["no timer runs"]
+
+
+@command("retries", "[KEY]")
+def _retries(session: Session, key: str) -> Output:
+    """List failed attempts: when, with which error, and where the activity raised it."""
+    history, trace, count = session.run.current, session.trace, 0
+    for stop in stops_at(trace, key) if key else trace.event_stops:
+        at = min(trace.stops[stop].position, len(trace.events) - 1)
+        match event := trace.events[at]:
+            case h.AttemptFailed(_, attempt, failed, again):
+                error, then = as_error(failed), f"again at {words.since_start(history, again)}"
+            case h.ActivityEnded(_, _, False, value, attempt):
+                error, then = as_error(value), "the last one"
+            case _:
+                continue
+        count += 1
+        yield f"{path_of(event)}: attempt {attempt} at {words.since_start(history, history.times[at])}, {then}"
+        yield Line(f"  {error} {text_of(error.details) if error.details else ''}", "error")
+        if error.where:
+            yield f"  raised at {error.where}; the log of its node has the whole traceback"
+    if not count:
+        yield "no attempt has failed"
+
+
+@command("diff", "[A [B]]")
+def _diff(session: Session, rest: str) -> Output:
+    """Compare two targets of `goto`, two histories, or two versions (`v2`, a file).
+
+    With one name it compares with the current one; with none, a fork with its parent.
+    """
+    run, names = session.run, rest.split()
+    histories = {each.name: each for each in run.histories}
+    if not names and run.current.parent is not None:
+        names = [run.current.parent.name]
+    if not 1 <= len(names) <= 2:
+        raise UsageError("name one or two positions, histories or versions: diff 3 7")
+    if all(name in histories for name in names):
+        names.append(run.current.name)
+        sides = [[describe(event) for event in histories[name].trace.events] for name in names[:2]]
+    elif all(re.fullmatch(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)", name) for name in names):
+        codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]
+        sides = [code.definition.source.splitlines() for code in codes[-2:]]
+    else:
+        code = session.trace.code
+        sides = [
+            session.trace.look(
+                at,
+                lambda scope: [f"{n} = {code.text(v)}" for n, v in code.variables(scope).items()],
+            )
+            for at in [*(stop_of(session, name) for name in names), session.focus][:2]
+        ]
+    found = [
+        line for line in [*unified_diff(sides[0], sides[1], n=0, lineterm="")][2:] if line[0] != "@"
+    ]
+    yield from (
+        Line(f"{line[0]} {line[1:]}", "error" if line[0] == "-" else "changed") for line in found
+    )
+    if not found:
+        yield "no difference"

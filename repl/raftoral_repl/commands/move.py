@@ -1,0 +1,171 @@
+"""Commands that move through the run, and between its frames."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError, UsageError
+from raftoral.values import millis_of, millis_since_epoch, parse_span
+from raftoral_repl import words
+from raftoral_repl.breakpoints import stops_at
+from raftoral_repl.commands.table import command, number
+from raftoral_repl.words import Line
+
+if TYPE_CHECKING:
+    from raftoral_repl.commands.table import Handler, Output
+    from raftoral_repl.session import Move, Session
+
+_MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
+    "step": (
+        "s",
+        "rs back",
+        "[N]",
+        "Go to the next statement, also in a branch or a Python function.",
+    ),
+    "next": ("n", "rn", "[N]", "Go to the next statement of this frame."),
+    "event": ("e", "re", "[N]", "Go to the next event of the history."),
+    "continue": ("c cont", "rc", "[N]", "Go to the next breakpoint, or to the end."),
+    "finish": ("r return", "rf", "", "Go on until this branch or function is left."),
+    "until": (
+        "",
+        "ru",
+        "[LINE]",
+        "Go on until this frame is at that line or below it: out of a loop.",
+    ),
+}
+
+
+def is_move(line: str) -> bool:
+    """Return whether an empty line repeats this one."""
+    return line.split()[0].removeprefix("reverse-") in _MOVES
+
+
+def _moving(how: Move, direction: int) -> Handler:
+    def run(session: Session, rest: str) -> Output:
+        given = number(rest, "a line" if how == "until" else "a count") if rest else 0
+        before = session.trace.stops[session.focus]
+        if direction > 0 and session.is_live and (how == "continue" or session.stop.kind == "end"):
+            try:
+                if (view := session.news()) is not None:
+                    session.take(view)
+            except RaftoralError as error:
+                yield Line(f"{error}; this is the history as it was read before", "error")
+        for _ in range(1 if how == "until" else given or 1):
+            start = session.at
+            session.move(how, direction, given)
+            if session.at == start or (session.hit and how != "continue"):
+                break
+        yield from words.stopped(session, before)
+        if direction < 0 and session.at <= 1:
+            yield Line("this is the start", "note")
+
+    return run
+
+
+for _how, (_short, _, _usage, _help) in _MOVES.items():
+    command(f"{_how} {_short}", _usage, _help)(_moving(_how, 1))
+for _how, (_, _short, _usage, _) in _MOVES.items():
+    command(f"reverse-{_how} {_short}", _usage, f"`{_how}`, backwards.")(_moving(_how, -1))
+
+
+@command("run restart")
+def _run(session: Session, _: str) -> Output:
+    """Go from the start to the first breakpoint."""
+    session.go(0)
+    session.move("continue", 1)
+    yield from words.stopped(session)
+
+
+@command("reverse-run")
+def _reverse_run(session: Session, _: str) -> Output:
+    """Go from the end to the last breakpoint."""
+    session.go(len(session.trace.stops) - 1)
+    session.move("continue", -1)
+    yield from words.stopped(session)
+
+
+@command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
+def _goto(session: Session, target: str) -> Output:
+    """Go to an event by its number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of the failure."""
+    before = session.stop
+    if target[0] == "'" and target[1:] in session.run.marks:
+        session.switch(*session.run.marks[target[1:]])
+    else:
+        session.go(stop_of(session, target))
+    yield from words.stopped(session, before)
+
+
+def stop_of(session: Session, target: str) -> int:
+    """Return the stop of the current history that a target of `goto` names; of several, the next one."""
+    history, trace = session.run.current, session.trace
+    by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
+    if target == "cause":
+        if trace.cause is None:
+            raise UsageError(
+                "no error has ended this run; `catch` stops at errors that were handled"
+            )
+        return trace.cause
+    if target in ("start", "end"):
+        return by_event[0 if target == "start" else -1]
+    if target.startswith("'"):
+        marked, at = session.run.marks.get(target[1:], (None, 0))
+        if marked is not history:
+            raise UsageError(f"this history has no mark `{target[1:]}`; `info` lists the marks")
+        return at
+    if target.isdecimal():
+        return by_event[number(target, "a position", len(by_event))]
+    if (moment := _moment(target, history.times[0])) is not None:
+        return by_event[min(bisect_left(history.times, moment), len(by_event) - 1)]
+    found = stops_at(trace, target.replace("line ", ":", 1))
+    if not found:
+        raise UsageError(f"this history never comes to {target}")
+    return next((at for at in found if at > session.at), found[0])
+
+
+def _moment(text: str, start: int) -> int | None:
+    with suppress(ValueError, OverflowError):
+        if text.startswith("+"):
+            return start + millis_of(parse_span(text[1:]))
+        at = datetime.fromisoformat(text)
+        return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))
+    return None
+
+
+@command("mark", "NAME")
+def _mark(session: Session, name: str) -> Output:
+    """Give this stop a name, for `goto 'NAME` and `diff`."""
+    session.run.marks[name] = session.run.current, session.at
+    yield f"`goto '{name}` comes back here"
+
+
+@command("frame f", "[N|BRANCH]")
+def _frame(session: Session, which: str) -> Output:
+    """Look at one of the frames that `where` lists."""
+    frames = session.frames()
+    named = [at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")]
+    if which:
+        session.focus = named[0] if named else frames[number(which, "a frame", len(frames))]
+    yield from words.stopped(session)
+
+
+@command("up u")
+def _up(session: Session, _: str) -> Output:
+    """Look at the frame around this one."""
+    if (caller := session.trace.stops[session.focus].caller) < 0:
+        raise UsageError("this is the outermost frame")
+    session.focus = caller
+    yield from words.stopped(session)
+
+
+@command("down d")
+def _down(session: Session, _: str) -> Output:
+    """Look at the frame inside of this one."""
+    stops = session.trace.stops
+    inner = [at for at in session.frames() if stops[at].frame.parent is stops[session.focus].frame]
+    if not inner:
+        raise UsageError("this is the innermost frame")
+    session.focus = inner[0]
+    yield from words.stopped(session)

@@ -1,0 +1,93 @@
+"""Commands that say where moves stop."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+from raftoral_repl import words
+from raftoral_repl.breakpoints import Breakpoint
+from raftoral_repl.commands.table import command, number
+
+if TYPE_CHECKING:
+    from raftoral_repl.commands.table import Output
+    from raftoral_repl.session import Session
+
+
+def _listed(session: Session, which: int) -> str:
+    each = session.breakpoints[which]
+    count = len(each.hits(session.trace))
+    state = (
+        f"{count:,} {'hit' if count == 1 else 'hits'} in this history"
+        if each.enabled
+        else "disabled"
+    )
+    return f"{each.kind} {which}, {each}: {state}"
+
+
+def _add(session: Session, rest: str, *, once: bool) -> Output:
+    place, *condition = re.split(r"\s+if\s+|,\s*", rest, maxsplit=1)
+    yield _listed(session, session.add(Breakpoint("break", place, "".join(condition), once)))
+
+
+@command("break b", "[[FILE:]LINE|KEY|ACTIVITY|event:KIND [if EXPR]]")
+def _break(session: Session, rest: str) -> Output:
+    """Stop at a line, or at the events of a step, an activity or a kind. Alone it lists the breakpoints."""
+    return _add(session, rest, once=False) if rest else _info(session, "")
+
+
+@command("tbreak", "LINE|KEY|ACTIVITY|event:KIND [if EXPR]")
+def _tbreak(session: Session, rest: str) -> Output:
+    """Like `break`, for one stop."""
+    return _add(session, rest, once=True)
+
+
+@command("watch", "EXPR")
+def _watch(session: Session, expression: str) -> Output:
+    """Stop at each statement that changes a value. Who last changed it? `watch status`, then `rc`."""
+    yield _listed(session, session.add(Breakpoint("watch", expression)))
+
+
+@command("catch", "[ERROR]")
+def _catch(session: Session, name: str) -> Output:
+    """Stop where an error is raised, also one that the code handles."""
+    yield _listed(session, session.add(Breakpoint("catch", name)))
+
+
+@command("info i", "[breakpoints]")
+def _info(session: Session, _: str) -> Output:
+    """List breakpoints and marks."""
+    yield from [_listed(session, each) for each in session.breakpoints] or ["no breakpoints"]
+    for name, (history, at) in session.run.marks.items():
+        yield f"mark {name}: {words.place(history.trace.stops[at])} of {history.name}"
+
+
+def _chosen(session: Session, rest: str) -> list[int]:
+    chosen = {number(word, "a breakpoint") for word in rest.split()}
+    if unknown := chosen - session.breakpoints.keys():
+        raise UsageError(f"there is no breakpoint {min(unknown)}; `info` lists them")
+    return sorted(chosen or session.breakpoints)
+
+
+@command("delete clear", "[N...]")
+def _delete(session: Session, rest: str) -> Output:
+    """Remove some breakpoints, or all."""
+    for each in _chosen(session, rest):
+        yield f"{session.breakpoints.pop(each).kind} {each} is removed"
+
+
+@command("disable", "[N...]")
+def _disable(session: Session, rest: str) -> Output:
+    """Pass some breakpoints, or all, until `enable`."""
+    for each in _chosen(session, rest):
+        session.breakpoints[each].enabled = False
+        yield _listed(session, each)
+
+
+@command("enable", "[N...]")
+def _enable(session: Session, rest: str) -> Output:
+    """Stop at disabled breakpoints again."""
+    for each in _chosen(session, rest):
+        session.breakpoints[each].enabled = True
+        yield _listed(session, each)

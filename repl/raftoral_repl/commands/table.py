@@ -1,0 +1,54 @@
+"""The table of commands. A command is a generator of output; its docstring is its help."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from raftoral.errors import RaftoralError, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral_repl.session import Session
+    from raftoral_repl.words import Line
+
+Output: TypeAlias = "Iterator[Line | str]"
+Handler: TypeAlias = "Callable[[Session, str], Output]"
+
+
+class Command(NamedTuple):
+    """``usage`` shows its arguments; those in brackets may be left out."""
+
+    name: str
+    aliases: list[str]
+    usage: str
+    help: str
+    group: str
+    run: Handler
+
+
+class Unexpected(RaftoralError):
+    """An expectation of a script does not hold."""
+
+
+COMMANDS: dict[str, Command] = {}
+
+
+def command(names: str, usage: str = "", help: str = "") -> Callable[[Handler], Handler]:
+    """Return a decorator that enters a command under its name and aliases."""
+
+    def enter(run: Handler) -> Handler:
+        name, *aliases = names.split()
+        text = " ".join((help or run.__doc__ or "").split())
+        COMMANDS[name] = Command(name, aliases, usage, text, run.__module__.rpartition(".")[2], run)
+        return run
+
+    return enter
+
+
+def number(text: str, what: str, below: int = 10**9) -> int:
+    """Return a whole number from 0 that the user typed; `UsageError` for anything else."""
+    if not (text.isascii() and text.isdecimal() and len(text) < 10 and int(text) < below):
+        bounds = f" from 0 to {below - 1}" if below < 10**9 else ""
+        raise UsageError(f"{what} is a number{bounds}, not `{text}`")
+    return int(text)

@@ -1,0 +1,290 @@
+"""A debug adapter, so that an editor steps through a recorded run with its own buttons.
+
+Branches are threads. The editor's console takes the commands of the debugger too.
+
+Source: https://microsoft.github.io/debug-adapter-protocol/specification
+"""
+
+from __future__ import annotations
+
+import json
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.errors import RaftoralError, UsageError
+from raftoral_repl import words
+from raftoral_repl.breakpoints import Breakpoint
+from raftoral_repl.commands import execute
+from raftoral_repl.opening import Cluster, Sources
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from typing import BinaryIO
+
+    from raftoral.lang.inspecting import Typed
+    from raftoral_repl.session import Move, Session
+
+Json: TypeAlias = "dict[str, Any]"
+Reference: TypeAlias = "tuple[int, str, tuple[str, ...]]"
+"""A value that can be opened: its stop, an expression (or none, for all variables), and the way to a part of it."""
+
+MESSAGE_BYTES_MAX: Final = 1024 * 1024
+PARTS_MAX: Final = 1_000
+_MOVES: Final[dict[str, tuple[Move, int]]] = {
+    "continue": ("continue", 1), "reverseContinue": ("continue", -1), "next": ("next", 1), "stepIn": ("step", 1),
+    "stepOut": ("finish", 1), "stepBack": ("step", -1),
+}  # fmt: skip
+
+
+def serve(session: Session, reader: BinaryIO, writer: BinaryIO) -> None:
+    """Answer requests until the editor disconnects; `UsageError` for bytes that are not of the protocol."""
+    adapter, sent = _Adapter(session), 0
+    for request in _requests(reader):
+        for message in adapter.answer(request):
+            sent += 1
+            data = json.dumps({"seq": sent, **message}).encode()
+            writer.write(b"Content-Length: %d\r\n\r\n%s" % (len(data), data))
+        writer.flush()
+        if request.get("command") == "disconnect":
+            return
+
+
+def _requests(reader: BinaryIO) -> Iterator[Json]:
+    length = 0
+    while line := reader.readline(1_000):
+        try:
+            if line.lower().startswith(b"content-length:"):
+                length = int(line[15:])
+            elif not line.strip():
+                yield dict(
+                    json.loads(reader.read(length if 0 < length <= MESSAGE_BYTES_MAX else 0))
+                )
+        except (ValueError, TypeError, RecursionError):
+            raise UsageError(
+                "this is no message of the Debug Adapter Protocol; an editor starts `dap`"
+            ) from None
+
+
+class _Adapter:
+    """The method ``on_x`` answers the request ``x``."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._events: list[Json] = []
+        self._references: list[Reference] = []
+        self._sets: dict[str, list[int]] = {}
+        """The numbers of the breakpoints that each kind of request has set; it replaces all of them."""
+
+    def answer(self, request: Json) -> list[Json]:
+        """Return the response to a request, and the events that follow it."""
+        name, given = str(request.get("command")), request.get("arguments") or {}
+        response = {
+            "type": "response",
+            "request_seq": request.get("seq"),
+            "command": name,
+            "success": False,
+        }
+        self._events = []
+        handler = getattr(self, f"on_{name.lower()}", None)
+        try:
+            if name in _MOVES:
+                response |= {"body": self._move(*_MOVES[name], given), "success": True}
+            elif handler is None:
+                response["message"] = f"a recorded run has no `{name}`"
+            else:
+                response |= {"body": handler(given) or {}, "success": True}
+        except RaftoralError as error:
+            response["message"] = str(error)
+        except (LookupError, TypeError, AttributeError) as error:
+            response["message"] = f"the arguments do not fit `{name}`: {error!r}"
+        return [response, *self._events]
+
+    def _event(self, name: str, **body: Any) -> None:
+        self._events.append({"type": "event", "event": name, "body": body})
+
+    # -------------------------------------------------------------- the session
+    def on_initialize(self, _: Json) -> Json:
+        able = (
+            "StepBack", "ConfigurationDoneRequest", "ConditionalBreakpoints", "FunctionBreakpoints", "DataBreakpoints",
+            "EvaluateForHovers",
+        )  # fmt: skip
+        filters = [{"filter": "raised", "label": "Errors"}]
+        return {**{f"supports{each}": True for each in able}, "exceptionBreakpointFilters": filters}
+
+    def on_launch(self, given: Json) -> None:
+        if not isinstance(given.get("history"), str):
+            raise UsageError(
+                'the configuration needs "history": an .rhx file, a .rwf file with a test, or a run'
+            )
+        session = self._session
+        session.sources = Sources(
+            Cluster(given.get("node") or session.sources.cluster.url), given.get("app")
+        )
+        session.open(given["history"], given.get("on"))
+        self._event("initialized")
+
+    on_attach = on_launch
+
+    def on_configurationdone(self, _: Json) -> None:
+        self._stopped("entry")
+
+    def on_disconnect(self, _: Json) -> None:
+        self._event("terminated")
+
+    # -------------------------------------------------------------- where it stops
+    def _replace(self, which: str, new: list[Breakpoint]) -> Json:
+        session, answers = self._session, list[Json]()
+        for number in self._sets.pop(which, ()):
+            session.breakpoints.pop(number, None)
+        for each in new:
+            try:
+                self._sets.setdefault(which, []).append(session.add(each))
+                why = "" if each.hits(session.trace) else "this run never stops here"
+            except RaftoralError as error:
+                why = str(error)
+            answers.append({"verified": not why, "message": why})
+        return {"breakpoints": answers}
+
+    def on_setbreakpoints(self, given: Json) -> Json:
+        file = given["source"].get("path") or given["source"]["name"]
+        wanted = given.get("breakpoints", ())
+        return self._replace(
+            file,
+            [Breakpoint("break", f"{file}:{b['line']}", b.get("condition") or "") for b in wanted],
+        )
+
+    def on_setfunctionbreakpoints(self, given: Json) -> Json:
+        return self._replace(
+            "",
+            [
+                Breakpoint("break", b["name"], b.get("condition") or "")
+                for b in given["breakpoints"]
+            ],
+        )
+
+    def on_setexceptionbreakpoints(self, given: Json) -> Json:
+        return self._replace(" errors", [Breakpoint("catch", "") for _ in given["filters"]])
+
+    def on_databreakpointinfo(self, given: Json) -> Json:
+        is_variable = given["name"] in self._session.stop.variables
+        return {"dataId": given["name"] if is_variable else None, "description": given["name"]}
+
+    def on_setdatabreakpoints(self, given: Json) -> Json:
+        return self._replace(
+            " data", [Breakpoint("watch", b["dataId"]) for b in given["breakpoints"]]
+        )
+
+    def _move(self, how: Move, direction: int, given: Json) -> Json:
+        self._session.focus = self._tops().get(given.get("threadId", 0), self._session.at)
+        self._session.move(how, direction)
+        self._stopped("breakpoint" if self._session.hit else "step")
+        return {"allThreadsContinued": True}
+
+    def _stopped(self, reason: str) -> None:
+        session, self._references = self._session, []
+        stop, thread = session.stop, next(iter(self._tops()))
+        for line in words.ending(session.run.current) if stop.kind == "end" else ():
+            self._event("output", output=f"{line.text}\n")
+        reason = "exception" if stop.error else reason
+        self._event(
+            "stopped", reason=reason, text=stop.error, threadId=thread, allThreadsStopped=True
+        )
+
+    # -------------------------------------------------------------- frames and values
+    def _tops(self) -> dict[int, int]:
+        """Return the innermost stop of each thread by its id, that of the current stop first."""
+        trace, at = self._session.trace, self._session.at
+        ids = {each.frame: number for number, each in enumerate(trace.threads, 1)}
+        own = {next(ids[frame] for frame in trace.stops[at].frame.chain() if frame in ids): at}
+        return own | {number + 1: stop for number, stop in trace.branches(at).items()} | own
+
+    def on_threads(self, _: Json) -> Json:
+        threads = self._session.trace.threads
+        return {
+            "threads": [
+                {"id": each, "name": threads[each - 1].frame.name} for each in sorted(self._tops())
+            ]
+        }
+
+    def on_stacktrace(self, given: Json) -> Json:
+        trace, frames = self._session.trace, []
+        for at in trace.stack(self._tops()[given["threadId"]]):
+            stop = trace.stops[at]
+            source = self._source(stop.file)
+            frames.append(
+                {
+                    "id": at,
+                    "name": stop.frame.name,
+                    "line": stop.line,
+                    "column": 1,
+                    "source": source,
+                }
+            )
+        return {"stackFrames": frames[given.get("startFrame", 0) :], "totalFrames": len(frames)}
+
+    def _source(self, file: str) -> Json:
+        """Name the file on the disk only if it has the text that runs here."""
+        path = Path(file)
+        if path.is_file() and path.read_text(
+            errors="replace"
+        ).splitlines() == self._session.trace.code.lines(file):
+            return {"name": path.name, "path": str(path.resolve())}
+        return {"name": path.name, "sourceReference": 1}
+
+    def on_source(self, _: Json) -> Json:
+        code = self._session.trace.code
+        return {"content": "\n".join(code.lines(code.file))}
+
+    def _refer(self, reference: Reference) -> int:
+        self._references.append(reference)
+        return len(self._references)
+
+    def _shown(self, value: Typed, reference: Reference) -> Json:
+        code = self._session.trace.code
+        number = self._refer(reference) if any(code.parts(value)) else 0
+        return {
+            "value": code.text(value, 200),
+            "type": code.type_of(value),
+            "variablesReference": number,
+        }
+
+    def on_scopes(self, given: Json) -> Json:
+        number = self._refer((given["frameId"], "", ()))
+        return {"scopes": [{"name": "Variables", "variablesReference": number, "expensive": False}]}
+
+    def on_variables(self, given: Json) -> Json:
+        at, text, way = self._references[given["variablesReference"] - 1]
+        code = self._session.trace.code
+
+        def listed(scope: Any) -> list[Json]:
+            parts = dict(code.parts(code.evaluate(text, scope))) if text else code.variables(scope)
+            for name in way:
+                parts = dict(code.parts(parts[name]))
+            shown = islice(parts.items(), PARTS_MAX)
+            return [
+                {"name": name, **self._shown(part, (at, text, (*way, name)))}
+                for name, part in shown
+            ]
+
+        return {"variables": self._session.trace.look(at, listed)}
+
+    def on_evaluate(self, given: Json) -> Json:
+        session, text = self._session, given["expression"]
+        at, code = given.get("frameId", session.at), session.trace.code
+        if given.get("context") != "repl" or text in session.trace.stops[at].variables:
+            shown = session.trace.look(
+                at, lambda scope: self._shown(code.evaluate(text, scope), (at, text, ()))
+            )
+            return {"result": shown.pop("value"), **shown}
+        if text.split()[:1] == ["follow"]:
+            raise UsageError("`follow` needs a terminal; `continue` here reads the new events")
+        before, session.focus = (session.trace, session.at), at
+        try:
+            result = "\n".join(line.text for line in execute(session, text))
+        except EOFError:
+            result = ""
+            self._event("terminated")
+        if (session.trace, session.at) != before:
+            self._stopped("goto")
+        return {"result": result, "variablesReference": 0}

@@ -1,0 +1,171 @@
+"""Finds a history and its code: in files, in the application, or on a cluster.
+
+Python code comes only from the application that the user names, never from a name in a history.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftoral._assets import asset
+from raftoral.errors import UnknownDefinition, UsageError
+from raftoral.lang.compile import Source, compile_source
+from raftoral.lang.inspecting import Inspector
+from raftoral.lang.render import render_all
+from raftoral.lang.verify import decode
+from raftoral.registry.apps import load_app, load_workflows
+from raftoral.registry.files import beside, read_file
+from raftoral.testing import run_trial
+from raftoral.testing.histories import load
+from raftoral_repl.python import PythonCode
+from raftoral_repl.rwf import RwfCode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.client.clients import Client
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.effects import Workflow
+    from raftoral.runtime.views import HistoryView, RunView
+    from raftoral_repl.code import Code
+
+DEMO = str(asset("workflows") / "checkout.rwf")
+"""The first test of this file is the run that `--demo` opens."""
+
+
+class Cluster:
+    """The only way from the debugger to a cluster. It can read, and nothing else."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    @cached_property
+    def _client(self) -> Client:
+        from raftoral.client.clients import Client  # Late, because a file needs none.
+
+        return Client(self.url, timeout=5.0, patience=1.0)
+
+    def history(self, run: str, generation: int | None = None) -> HistoryView:
+        """Return the history of a run."""
+        return self._client.history(run, generation=generation)
+
+    def show(self, run: str) -> RunView:
+        """Return the state of a run."""
+        return self._client.show(run)
+
+    def runs(self, **filters: Any) -> list[RunView]:
+        """Return runs as `Client.list` does."""
+        return self._client.list(**filters)
+
+    def definition(self, name: str, version: int) -> Definition:
+        """Return a deployed version."""
+        return self._client.definition(name, version)
+
+    def close(self) -> None:
+        """Close the connections."""
+        if "_client" in vars(self):
+            self._client.close()
+
+
+@dataclass
+class Sources:
+    """Where a session looks: at a cluster, and in the application ``FILE.py[:NAME]``, if one is named."""
+
+    cluster: Cluster
+    app: str | None = None
+
+    def history(self, target: str, generation: int | None = None) -> HistoryView:
+        """Return an export, the run of the first failing test of a `.rwf` file (else its first), or a cluster's run."""
+        if not is_file(target):
+            return self.cluster.history(target, generation)
+        if generation is not None:
+            raise UsageError(f"--generation belongs to a run on a node, not to {target}")
+        return _tested(target) if target.endswith(".rwf") else load(target)
+
+    def code(self, view: HistoryView, on: str | None = None) -> Code:
+        """Return the code for a history: its own, or what ``on`` names (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``)."""
+        name, version = view.name, view.version
+        if on is not None and on.endswith(".rwf"):
+            return RwfCode(Inspector(source_of(on), beside(Path(on)), name, version))
+        if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
+            return _python(_workflows(on), name, version, exact=False)
+        version = version if on is None else int(on[1:])
+        if view.kind == "python" or (not view.kind and self.app):
+            if self.app is None:
+                raise UsageError(
+                    f"{name} is a Python workflow; name the file that has its code: --app FILE.py"
+                )
+            return _python(self._own, name, version, exact=True)
+        stored = view if version == view.version else self.cluster.definition(name, version)
+        if not stored.ir:
+            raise UnknownDefinition(
+                f"the code of {name} version {version} is gone; name a file with it: --on FILE"
+            )
+        return RwfCode(
+            Inspector(Source(decode(stored.ir).path, stored.source), None, name, version)
+        )
+
+    @cached_property
+    def _own(self) -> list[Workflow[Any, Any]]:
+        return _workflows(self.app or "")
+
+    def activity(self, name: str) -> Callable[..., Any]:
+        """Return the function of an activity of the application."""
+        with suppress(KeyError):
+            if self.app is not None:
+                return load_app(self.app).activities[name].function
+        raise UsageError(
+            f"the activity {name} is not here; name the file that has it: --app FILE.py"
+        )
+
+
+def is_file(target: str) -> bool:
+    """Return whether a target names a file, and not a run."""
+    return target.endswith((".rhx", ".rwf")) or (len(target) < 250 and Path(target).is_file())
+
+
+def source_of(path: str) -> Source:
+    """Return the text of a `.rwf` file; `UsageError` if it cannot be read."""
+    try:
+        return Source.from_bytes(path, read_file(Path(path)))
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {error.strerror}") from None
+
+
+def _tested(path: str) -> HistoryView:
+    compiled = compile_source(source_of(path), beside(Path(path)))
+    if compiled.has_errors:
+        raise UsageError(
+            f"{path} does not compile\n{render_all(compiled.diagnostics, compiled.source).rstrip()}"
+        )
+    verdicts = sorted(
+        (run_trial(trial, compiled) for trial in compiled.trials), key=lambda one: one.passed
+    )
+    for verdict in verdicts:
+        if verdict.exported is not None:
+            return verdict.exported
+    raise UsageError(
+        f"{path} has no test to step through; for a recorded run: raftoral repl RUN --on {path}"
+    )
+
+
+def _workflows(spec: str) -> list[Workflow[Any, Any]]:
+    return (
+        [*load_app(spec, "").workflows.values()] if spec.endswith(".py") else load_workflows(spec)
+    )
+
+
+def _python(workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool) -> Code:
+    found = [
+        each for each in workflows if each.name == name and (each.version == version or not exact)
+    ]
+    if not found:
+        known = ", ".join(f"{each.name} version {each.version}" for each in workflows) or "none"
+        raise UnknownDefinition(
+            f"the application has no workflow {name} version {version}; it has {known}"
+        )
+    return PythonCode(max(found, key=lambda each: (each.version == version, each.version)))

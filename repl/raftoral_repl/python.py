@@ -1,0 +1,235 @@
+"""Python code for the debugger: `sys.settrace` reports each statement, and a scope is a frame of the interpreter.
+
+This is the only place that evaluates Python text: what the user typed into a local session.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import sys
+from contextlib import contextmanager, suppress
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import lru_cache
+from inspect import CO_GENERATOR
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftoral.convert import fits, to_plain
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.lang.inspecting import Typed
+from raftoral.registry.apps import INSTALLED
+from raftoral.registry.definition import python_definition
+from raftoral.replay.effects import Activity, Cell
+from raftoral.replay.packing import pack_result
+from raftoral.replay.text import text_of
+from raftoral.replay.waits import ComputeWait, SignalWait
+from raftoral.testing.histories import begin_of
+from raftoral.values import Money
+from raftoral_repl.code import Code, Frame
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+    from types import CodeType, FrameType
+
+    from raftoral.replay.advancing import Begin
+    from raftoral.replay.effects import Workflow
+    from raftoral.replay.waits import Wait
+    from raftoral.values import Value
+    from raftoral_repl.code import Listener
+
+_FIXED: Final = frozenset({str, bytes, int, float, bool, type(None)})
+_BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", dict: "{}", set: "{}"}
+_NOT_OWN: Final = (*INSTALLED, str(Path(__file__).parent))
+DEPTH_MAX: Final = 12
+
+
+class PythonCode(Code):
+    """A generator function, and the functions of the user's project that it calls; see `Code` for the methods."""
+
+    def __init__(self, workflow: Workflow[Any, Any]) -> None:
+        self.workflow = workflow
+        self.definition = python_definition(workflow)
+        code = workflow.function.__code__
+        self.file, self.line = code.co_filename, code.co_firstlineno
+        self._package = workflow.function.__module__.partition(".")[0]
+        self._starts: dict[str, dict[int, int] | None] = {}
+        self._lines: dict[str, list[str]] = {}
+
+    def begin(self, listener: Listener | None = None) -> Begin:
+        return begin_of(self.workflow)
+
+    @contextmanager
+    def listening(self, listener: Listener) -> Iterator[None]:
+        def called(frame: FrameType, _event: str, _given: object) -> Any:
+            if listener.running is None or (starts := self._statements(frame)) is None:
+                return None
+            return frame.f_trace or _Call.of(frame, listener, listener.running, starts)
+
+        before = sys.gettrace()
+        sys.settrace(called)
+        try:
+            yield
+        finally:
+            sys.settrace(before)
+
+    def _statements(self, frame: FrameType) -> dict[int, int] | None:
+        """Return for each line of a frame's file where its statement begins; None for the files of libraries."""
+        file = frame.f_code.co_filename
+        if file not in self._starts:
+            package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            is_own = not file.startswith(_NOT_OWN) or (package == self._package and file[0] != "<")
+            self._starts[file] = _starts_of("\n".join(self.lines(file))) if is_own else None
+        return self._starts[file]
+
+    def lines(self, file: str) -> Sequence[str]:
+        if file not in self._lines:
+            linecache.checkcache(file)
+            self._lines[file] = [line.rstrip("\n") for line in linecache.getlines(file)]
+        return self._lines[file]
+
+    # -------------------------------------------------------------- expressions
+    def variables(self, scope: FrameType) -> dict[str, Typed]:
+        return {name: Typed(_content(value)) for name, value in scope.f_locals.items()}
+
+    def evaluate(self, text: str, scope: FrameType) -> Typed:
+        code = _compiled(text)
+        names = {"WorkflowFailed": WorkflowFailed, **scope.f_globals, **scope.f_locals}
+        for name in code.co_names:
+            if isinstance(names.get(name), Activity):
+                raise UsageError(f"`{name}` is an activity; only the command `real` calls one")
+        try:
+            # Both `status == "paid"` and `status.get()` are meant to work.
+            with suppress(AttributeError, TypeError):
+                cells = {name: _content(value) for name, value in scope.f_locals.items()}
+                return Typed(eval(code, names | cells))  # noqa: S307 - typed by the user
+            return Typed(eval(code, names))  # noqa: S307
+        except (Exception, SystemExit) as error:
+            raise UsageError(f"{type(error).__name__}: {error}") from None
+
+    def answer(self, text: str, scope: FrameType, wait: Wait) -> Value:
+        value = self.evaluate(text, scope).value
+        if isinstance(wait, ComputeWait):
+            return pack_result(wait.effect, value)
+        plain = cast("Value", to_plain(value))
+        if isinstance(wait, SignalWait) and (misfit := fits(wait.effect.kind, plain)):
+            raise UsageError(misfit)
+        return plain
+
+    def payload(self, signal: str, arguments: str, scope: FrameType) -> Value:
+        text = f"(lambda one=None, /, **named: named or one)({arguments})"
+        return cast("Value", to_plain(self.evaluate(text, scope).value))
+
+    def names(self) -> list[str]:
+        found = ["len", "sum", "min", "max", "sorted", "any", "all"]
+        for name, value in self.workflow.function.__globals__.items():
+            is_enum = isinstance(value, type) and issubclass(value, Enum)
+            found += [f"{name}.{case}" for case in value.__members__] if is_enum else [name]
+        return sorted(name for name in found if name[0].isalpha())
+
+    # -------------------------------------------------------------- values
+    def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
+        return ((name, Typed(part)) for name, part in _parts(whole.value) or ())
+
+    def pieces(self, whole: Typed) -> Iterator[str]:
+        return _pieces(whole.value, DEPTH_MAX)
+
+    def type_of(self, whole: Typed) -> str:
+        return type(whole.value).__qualname__
+
+    def may_change(self, value: object) -> bool:
+        return type(value) not in _FIXED
+
+
+class _Call:
+    """The trace function of one call. A statement of several lines is reported once."""
+
+    def __init__(self, frame: Frame, listener: Listener, starts: dict[int, int], line: int) -> None:
+        self._frame = frame
+        self._listener = listener
+        self._starts = starts
+        self._line = starts.get(line, line)
+
+    @classmethod
+    def of(
+        cls, call: FrameType, listener: Listener, branch: Frame, starts: dict[int, int]
+    ) -> _Call | None:
+        """Return what follows a new call; None for a part of an expression, or one that the library makes."""
+        if call.f_code.co_name.startswith("<"):
+            return None
+        caller = call.f_back
+        while caller is not None:
+            if isinstance(caller.f_trace, _Call):
+                frame = Frame(f"{call.f_code.co_name}()", caller.f_trace._frame)  # noqa: SLF001
+                return cls(frame, listener, starts, call.f_lineno)
+            caller = caller.f_back
+        return (
+            cls(branch, listener, starts, call.f_lineno)
+            if call.f_code.co_flags & CO_GENERATOR
+            else None
+        )
+
+    def __call__(self, call: FrameType, event: str, given: Any) -> _Call:
+        if self._listener.running is None:
+            return self
+        line = self._starts.get(call.f_lineno, call.f_lineno)
+        is_error = event == "exception" and not isinstance(given[1], StopIteration | GeneratorExit)
+        if event == "line" and line != self._line:
+            self._line = line
+            self._listener.statement(self._frame, call.f_code.co_filename, line, call)
+        elif is_error:
+            self._listener.raised(given[1], self._frame)
+        elif event == "return" and self._frame.parent and not call.f_code.co_flags & CO_GENERATOR:
+            self._listener.stands_in(self._frame.parent)
+        return self
+
+
+def _starts_of(source: str) -> dict[int, int]:
+    starts: dict[int, int] = {}
+    with suppress(SyntaxError):  # The file was edited since it was loaded.
+        for node in ast.walk(ast.parse(source)):  # Inner statements come later.
+            if isinstance(node, ast.stmt | ast.ExceptHandler):
+                starts |= dict.fromkeys(range(node.lineno, (node.end_lineno or 0) + 1), node.lineno)
+    return starts
+
+
+@lru_cache(64)
+def _compiled(text: str) -> CodeType:
+    try:
+        return compile(text, "<debugger>", "eval")
+    except (SyntaxError, ValueError, RecursionError) as error:
+        raise UsageError(f"this is no Python expression: {error.args[0]}") from None
+
+
+def _content(value: object) -> object:
+    return value.value if isinstance(value, Cell) else value
+
+
+def _parts(value: Any) -> Iterable[tuple[str, object]] | None:
+    """Return the items or fields of a value; None if it is shown by its `repr`."""
+    kind = type(value)
+    if kind is dict:
+        return ((text_of(key), item) for key, item in value.items())
+    if kind in _BRACKETS:
+        return ((str(at), item) for at, item in enumerate(value))
+    if is_dataclass(kind) and kind is not Money:
+        return ((each.name, getattr(value, each.name, None)) for each in fields(kind) if each.repr)
+    names = getattr(kind, "model_fields", None) or getattr(kind, "__struct_fields__", None)
+    return None if names is None else ((name, getattr(value, name, None)) for name in names)
+
+
+def _pieces(value: object, depth: int) -> Iterator[str]:
+    kind = type(value)
+    parts = None if kind in _FIXED or not depth else _parts(value)
+    if parts is None:
+        yield text_of(_content(value))
+        return
+    brackets = _BRACKETS.get(kind)
+    yield brackets[0] if brackets else f"{kind.__name__}("
+    for at, (name, part) in enumerate(parts):
+        yield (", " if at else "") + (
+            f"{name}: " if kind is dict else "" if brackets else f"{name}="
+        )
+        yield from _pieces(part, depth - 1)
+    yield brackets[1] if brackets else ")"

@@ -1,0 +1,157 @@
+"""A history with made-up values in place of secret ones, which the code still repeats.
+
+Only what came from outside is replaced. The code then runs on it and writes the rest again: arguments, checkpoints,
+log lines and the result. So whatever it had made of a secret is gone too.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from dataclasses import replace
+from datetime import datetime, timedelta
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import NonDeterminismError, UsageError
+from raftoral.ids import RunId
+from raftoral.replay import history as h
+from raftoral.replay.interpreter import Replay
+from raftoral.replay.waits import ComputeWait
+from raftoral.values import Money, instant_of
+from raftoral_repl.trace import path_of
+
+if TYPE_CHECKING:
+    from raftoral_repl.trace import Trace
+
+_VALUES: Final = (
+    "input",
+    "value",
+    "answer",
+    "error",
+    "reason",
+    "path",
+    "part",
+    "id",
+    "parent",
+    "signal_id",
+    "update_id",
+)
+INSIDE_MIN: Final = 4
+"""A secret text of this length is also replaced inside of other texts; a shorter one would be found by chance."""
+
+
+def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
+    """Return id and events of a run without the values of the fields, inputs and steps with these names.
+
+    Raises `UsageError` if a name is nowhere, or if the code takes another way with made-up values.
+    """
+    masks = _Masks(names)
+    for event in trace.events:
+        if not isinstance(event, h.Yielded):
+            masks.event(event)
+    if unknown := names - masks.found:
+        raise UsageError(
+            f"no input, answer or field of one is called `{min(unknown)}`; nothing is written"
+        )
+    masks.close()
+    events, run_id = [*map(masks.event, trace.events)], RunId(masks.value(trace.run_id))
+    children = [
+        h.encode(each, floats=True) for each in events if isinstance(each, h.ChildRequested)
+    ]
+    written: list[bytes] = []
+    with closing(Replay(run_id, trace.code.begin(), lockstep=True, known=children)) as replay:
+        try:
+            for event in events:
+                written.append(_again(event, replay))
+                replay.feed(written[-1])
+        except NonDeterminismError as error:
+            raise UsageError(
+                f"with made-up values the code takes another way at event {error.position}; redact only what it does "
+                "not decide by. Nothing is written"
+            ) from None
+    return run_id, written
+
+
+def _again(event: h.Event, replay: Replay) -> bytes:
+    """Return an event with the parts that the code makes now."""
+    if isinstance(event, h.Yielded):
+        for data in replay.outbox:
+            if _kind(h.decode(data)) == _kind(event):
+                return data
+    elif isinstance(event, h.ActivityEnded):
+        wait = replay.waits.get(event.path)
+        event = event._replace(call=wait.call if isinstance(wait, ComputeWait) else b"\x90")
+    return h.encode(event, floats=True)
+
+
+def _kind(event: h.Event) -> object:
+    return type(event), path_of(event), getattr(event, "status", "")
+
+
+class _Masks:
+    """Equal texts get equal masks, and different ones different masks, so comparisons stay as they were."""
+
+    def __init__(self, names: set[str]) -> None:
+        self.found: set[str] = set()
+        self._names = names
+        self._texts: dict[str, str] = {"": ""}
+        self._inside: re.Pattern[str] | None = None
+
+    def close(self) -> None:
+        """Replace the texts that were seen also inside of others from now on."""
+        long = sorted(
+            (text for text in self._texts if len(text) >= INSIDE_MIN), key=len, reverse=True
+        )
+        self._inside = re.compile("|".join(map(re.escape, long))) if long else None
+
+    def event(self, event: Any) -> h.Event:
+        new = {name: self.value(getattr(event, name)) for name in _VALUES if hasattr(event, name)}
+        if "value" in new and getattr(event, "ok", True):
+            key = path_of(event).rpartition("/")[2].partition("#")[0]
+            new["value"] = self.value(event.value, secret=self._is_secret(key))
+        made: h.Event = event._replace(**new)
+        return made
+
+    def _is_secret(self, name: str) -> bool:
+        self.found.add(name)
+        return name in self._names
+
+    def value(self, value: Any, *, secret: bool = False) -> Any:
+        match value:
+            case dict():
+                return {
+                    self.value(k): self.value(v, secret=self._is_secret(k) or secret)
+                    for k, v in value.items()
+                }
+            case list():
+                return [self.value(item, secret=secret) for item in value]
+            case str() if secret:
+                return self._texts.setdefault(value, _mask(value, len(self._texts)))
+            case str() if self._inside is not None:
+                return self._inside.sub(lambda found: self._texts[found[0]], value)
+            case _:
+                return _made_up(value) if secret else value
+
+
+def _mask(text: str, number: int) -> str:
+    """Return a text with the same punctuation, so that an address or a UUID still is one. It ends in ``number``."""
+    digits = [*str(number)]
+    chars = [(digits.pop() if digits else "0") if c.isalnum() else c for c in reversed(text)]
+    return "".join([*digits, *reversed(chars)])
+
+
+def _made_up(value: Any) -> Any:
+    match value:
+        case bool():
+            return False
+        case int() | float() | Decimal() | timedelta():
+            return type(value)(1)
+        case Money():
+            return replace(value, amount=Decimal(1))
+        case bytes():
+            return bytes(len(value))
+        case datetime():
+            return instant_of(0)
+        case _:
+            return value

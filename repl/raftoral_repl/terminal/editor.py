@@ -1,0 +1,125 @@
+"""The line mode, and what the full screen shares with it: colours, completion, the history of typed lines."""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from prompt_toolkit import PromptSession, print_formatted_text
+from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
+from prompt_toolkit.completion import Completer, Completion
+from prompt_toolkit.document import Document
+from prompt_toolkit.filters import has_focus
+from prompt_toolkit.formatted_text import FormattedText
+from prompt_toolkit.history import FileHistory, History, InMemoryHistory
+from prompt_toolkit.key_binding import KeyBindings
+from prompt_toolkit.lexers import DynamicLexer, Lexer, PygmentsLexer
+from prompt_toolkit.styles import Style
+
+from raftoral.lang.lexer import RwfLexer
+from raftoral.replay.text import visible
+from raftoral_repl.suggest import is_complete, suggest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from prompt_toolkit.completion import CompleteEvent
+    from prompt_toolkit.formatted_text import StyleAndTextTuples
+    from prompt_toolkit.key_binding import KeyPressEvent
+
+    from raftoral_repl.session import Session
+    from raftoral_repl.words import Line
+
+# The terminal's own sixteen colours, so that light and dark themes both work. No meaning is in a colour alone.
+STYLE: Final = Style.from_dict(
+    {
+        "place": "bold", "note": "ansiyellow", "changed": "ansigreen", "error": "ansired", "faint": "ansibrightblack",
+        "bar": "reverse", "title": "ansiblue bold", "pygments.keyword": "ansimagenta",
+        "pygments.literal.string": "ansigreen", "pygments.literal.number": "ansicyan",
+        "pygments.comment": "ansibrightblack", "pygments.name.class": "ansiyellow",
+    }
+)  # fmt: skip
+
+
+def lexer_of(session: Session) -> Lexer:
+    """Return what paints the language of the open run."""
+    return _lexer(session.opened is not None and session.trace.code.definition.kind == "python")
+
+
+@cache
+def _lexer(is_python: bool) -> Lexer:
+    return PygmentsLexer.from_filename("a.py") if is_python else PygmentsLexer(RwfLexer)
+
+
+def painted(session: Session, line: Line) -> StyleAndTextTuples:
+    """Return a line of output with its colours."""
+    if line.style == "source":
+        return lexer_of(session).lex_document(Document(line.text))(0)
+    return [(f"class:{line.style}", line.text)]
+
+
+class Suggestions(Completer):
+    """Offers what `suggest` returns."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def get_completions(
+        self, document: Document, complete_event: CompleteEvent
+    ) -> Iterator[Completion]:
+        for one in suggest(self._session, document.text_before_cursor):
+            yield Completion(one.text, -one.replaces, display_meta=visible(one.about[:60]))
+
+
+def entering() -> KeyBindings:
+    """Return the key Enter: it runs a complete line, and else begins the next one."""
+    keys = KeyBindings()
+
+    @keys.add("enter", filter=has_focus("DEFAULT_BUFFER"))
+    def enter(event: KeyPressEvent) -> None:
+        if is_complete(event.current_buffer.text):
+            event.current_buffer.validate_and_handle()
+        else:
+            event.current_buffer.newline()
+
+    return keys
+
+
+def typed_lines() -> History:
+    """Return the history that is kept between sessions, or one for this session if none can be kept."""
+    base = os.environ.get("XDG_STATE_HOME")
+    try:
+        folder = (Path(base) if base else Path.home() / ".local" / "state") / "raftoral"
+        folder.mkdir(parents=True, exist_ok=True)
+        path = folder / "repl_history"
+        path.touch(mode=0o600)
+    except (OSError, RuntimeError):
+        return InMemoryHistory()
+    return FileHistory(path)
+
+
+class LineMode:
+    """A `Terminal` like that of pdb: output scrolls by."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._prompt: PromptSession[str] = PromptSession(
+            history=typed_lines(),
+            completer=Suggestions(session),
+            auto_suggest=AutoSuggestFromHistory(),
+            complete_while_typing=False,
+            lexer=DynamicLexer(lambda: lexer_of(session)),
+            key_bindings=entering(),
+            multiline=True,
+            style=STYLE,
+            include_default_pygments_style=False,
+        )
+
+    def read(self) -> str:
+        return self._prompt.prompt(self._session.prompt)
+
+    def write(self, line: Line) -> None:
+        text = FormattedText(painted(self._session, line))
+        print_formatted_text(text, style=STYLE, include_default_pygments_style=False)

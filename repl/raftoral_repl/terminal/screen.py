@@ -1,0 +1,407 @@
+"""The full screen: source, state, history and output around the prompt.
+
+It is a `Terminal` like the others, and its keys type commands. It draws in a thread of its own. So commands run in
+the main thread, where Ctrl-C interrupts them and an activity can have its own event loop.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from functools import lru_cache, partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+
+from prompt_toolkit.application import Application, get_app
+from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
+from prompt_toolkit.data_structures import Point
+from prompt_toolkit.document import Document
+from prompt_toolkit.filters import Condition, has_focus
+from prompt_toolkit.key_binding.bindings.auto_suggest import load_auto_suggest_bindings
+from prompt_toolkit.key_binding.key_bindings import merge_key_bindings
+from prompt_toolkit.layout import (
+    CompletionsMenu,
+    Dimension,
+    DynamicContainer,
+    Float,
+    FloatContainer,
+    FormattedTextControl,
+    HSplit,
+    Layout,
+    UIContent,
+    UIControl,
+    VSplit,
+    Window,
+)
+from prompt_toolkit.lexers import DynamicLexer, Lexer
+from prompt_toolkit.widgets import SearchToolbar, TextArea
+
+from raftoral.errors import RaftoralError
+from raftoral.replay.text import visible
+from raftoral_repl import words
+from raftoral_repl.breakpoints import line_of
+from raftoral_repl.terminal.editor import (
+    STYLE,
+    Suggestions,
+    entering,
+    lexer_of,
+    painted,
+    typed_lines,
+)
+from raftoral_repl.words import Line
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from prompt_toolkit.buffer import Buffer
+    from prompt_toolkit.formatted_text import StyleAndTextTuples
+    from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+
+    from raftoral_repl.forks import History
+    from raftoral_repl.session import Session
+
+# Terminals send F17 for Shift-F5, and so on.
+KEYS: Final = {
+    "f1": "help", "f5": "continue", "f6": "reverse-continue", "f7": "forks", "f10": "next", "f11": "step",
+    "f17": "reverse-continue", "f22": "reverse-next", "f23": "reverse-step",
+}  # fmt: skip
+HINTS: Final = (
+    " F1 help  F5 continue  F6 reverse  F7 forks  F9 break  F10 next  F11 step  Tab panes"
+)
+NARROW: Final = 100
+"""With fewer columns the source has a row of its own."""
+
+
+class Rows(NamedTuple):
+    """What a pane shows. Only rows that are in sight are made, so a long history costs nothing."""
+
+    size: int = 0
+    row: Callable[[int], StyleAndTextTuples] = lambda _at: []
+    current: int = 0
+
+
+class Pane(UIControl):
+    """Rows around a cursor, which follows the run until the user moves it."""
+
+    def __init__(self, title: str) -> None:
+        self.rows = Rows()
+        self._title = title
+        self.window = Window(
+            self, wrap_lines=title == "output", height=Dimension(min=1), width=Dimension(min=1)
+        )
+        self.box = HSplit(
+            [
+                Window(FormattedTextControl(self._head), height=1, char="─", style="class:faint"),
+                self.window,
+            ]
+        )
+
+    def _head(self) -> StyleAndTextTuples:
+        is_chosen = get_app().layout.has_focus(self.window)
+        return [("", "─"), ("class:bar" if is_chosen else "class:title", f" {self._title} ")]
+
+    def is_focusable(self) -> bool:
+        return True
+
+    def create_content(self, width: int, height: int) -> UIContent:
+        rows = self.rows
+        self.window.vertical_scroll = max(0, min(rows.current - height // 2, rows.size - height))
+        return UIContent(rows.row, rows.size, Point(0, rows.current))
+
+    def scroll(self, by: int) -> None:
+        """Move the cursor."""
+        self.rows = self.rows._replace(
+            current=max(0, min(self.rows.size - 1, self.rows.current + by))
+        )
+
+    def find(self, text: str) -> None:
+        """Move the cursor to the next row with this text."""
+        size, row, current = self.rows
+        order = (*range(current + 1, size), *range(current))
+        found = (at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower())
+        self.scroll(next(found, current) - current)
+
+
+class FullScreen:
+    """A `Terminal` that is on the screen inside of its ``with``."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._typed: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
+        self._output: list[Line] = []
+        self._visited: list[tuple[History, int]] = []
+        self._visit = -1
+        self._bar = self._prompt = self._silence = ""
+        self._shown: object = None
+        self._busy = False
+        self._panes = self._source, self._state, self._events, self._log = tuple(
+            map(Pane, ("source", "state", "history", "output"))
+        )
+        self._searched = self._source
+        search = SearchToolbar()
+        self._input = TextArea(
+            prompt=lambda: self._prompt,
+            lexer=DynamicLexer(lambda: lexer_of(session)),
+            completer=Suggestions(session),
+            complete_while_typing=False,
+            auto_suggest=AutoSuggestFromHistory(),
+            history=typed_lines(),
+            accept_handler=self._accept,
+            search_field=search,
+            dont_extend_height=True,
+            name="DEFAULT_BUFFER",
+        )
+        self._app: Application[None] = Application(
+            Layout(self._layout(search), self._input),
+            style=STYLE,
+            include_default_pygments_style=False,
+            key_bindings=merge_key_bindings([load_auto_suggest_bindings(), self._keys()]),
+            full_screen=True,
+            min_redraw_interval=0.01,
+            terminal_size_polling_interval=0.2,
+        )
+
+    def _layout(self, search: SearchToolbar) -> FloatContainer:
+        def share(weight: int) -> Dimension:
+            return Dimension(preferred=1, weight=weight)
+
+        source, state, events, log = (pane.box for pane in self._panes)
+        rule = partial(Window, width=1, char="│", style="class:faint")
+        for box in (source, state, events, log):
+            box.width = box.height = share(2)
+        wide = VSplit([source, rule(), HSplit([state, events], width=share(2))], height=share(5))
+        narrow = HSplit([source, VSplit([state, rule(), events], height=share(2))], height=share(4))
+        rows = [
+            Window(FormattedTextControl(lambda: self._bar), height=1, style="class:bar"),
+            DynamicContainer(
+                lambda: narrow if get_app().output.get_size().columns < NARROW else wide
+            ),
+            log,
+            self._input.window,
+            search.container,
+            Window(FormattedTextControl(HINTS), height=1, style="class:faint"),
+        ]
+        return FloatContainer(
+            HSplit(rows), [Float(CompletionsMenu(max_height=10), xcursor=True, ycursor=True)]
+        )
+
+    def __enter__(self) -> Self:
+        running = threading.Event()
+
+        def draw() -> None:
+            try:
+                self._app.run(pre_run=running.set, handle_sigint=False)
+            except EOFError:
+                pass  # The terminal is gone.
+            finally:
+                running.set()
+                self._typed.put("quit")
+
+        self._thread = threading.Thread(target=draw, name="raftoral-screen", daemon=True)
+        self._thread.start()
+        running.wait()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._app.loop is not None:
+            self._app.loop.call_soon_threadsafe(self._app.exit)
+        self._thread.join()
+
+    # -------------------------------------------------------------- the main thread
+    def read(self) -> str:
+        self._busy = False
+        self._refresh()
+        while True:
+            try:
+                typed = self._typed.get(timeout=1)
+            except Empty:
+                self._follow()
+                continue
+            if isinstance(typed, str):
+                self.write(Line(visible(self._prompt + typed), "faint"))
+                self._busy = True
+                return typed
+            typed()
+            self._refresh()
+
+    def write(self, line: Line) -> None:
+        self._output.append(line)
+        size = len(self._output)
+        self._log.rows = Rows(size, lambda at: painted(self._session, self._output[at]), size - 1)
+        self._app.invalidate()
+
+    def _follow(self) -> None:
+        """Take the new events of a live run. A user who stands at its end stays at its end."""
+        session = self._session
+        try:
+            if session.is_live and (view := session.news()) is not None:
+                at_end = session.stop.kind == "end"
+                session.take(view)
+                if at_end:
+                    session.go(len(session.trace.stops) - 1)
+                self._refresh()
+            self._silence = ""
+        except RaftoralError as error:
+            if not self._silence:
+                self._silence = visible(f"{error}; this is the history as it was read before")
+                self.write(Line(self._silence, "error"))
+
+    def _revisit(self, by: int) -> None:
+        """Go to where the user was before, or after."""
+        if (
+            0 <= self._visit + by < len(self._visited)
+            and self._visited[self._visit + by][0] in self._session.run.histories
+        ):
+            self._visit += by
+            self._session.switch(*self._visited[self._visit])
+
+    def _refresh(self) -> None:
+        session = self._session
+        self._prompt = session.prompt
+        if session.opened is not None:
+            history, here, view = session.run.current, session.stop.position, session.run.view
+            if self._visited[self._visit : self._visit + 1] != [(history, session.at)]:
+                self._visit += 1
+                self._visited[self._visit :] = [(history, session.at)]
+            total, done = len(history.times), 10 * here // len(history.times)
+            self._bar = visible(
+                f" {'■' * done}{'□' * (10 - done)} {here}/{total}  {view.run_id}  {view.name}@{view.version}  "
+                f"{'live' if session.is_live else history.name}  {words.instant(history.times[max(0, here - 1)])}"
+            )
+
+            def event(at: int) -> StyleAndTextTuples:
+                style = "class:place" if at == here else "class:faint" * (at > here)
+                return [(style, f"{'▶' if at == here else ' '}{words.event(history, at)}")]
+
+            self._events.rows = Rows(total, event, min(here, total - 1))
+            source, shown = _source(session), session.trace.stops[session.focus]
+            if shown is self._shown:  # The cursor stays where the user has set a breakpoint.
+                source = source._replace(current=self._source.rows.current)
+            self._source.rows, self._state.rows, self._shown = source, _state(session), shown
+        self._app.invalidate()
+
+    def _toggle(self, line: int) -> None:
+        if self._session.opened is not None:
+            file = self._session.trace.stops[self._session.focus].file
+            place = line if file == self._session.trace.code.file else f"{file}:{line}"
+            known = _breakpoints(self._session).get(line)
+            self._typed.put(f"delete {known}" if known else f"break {place}")
+
+    # -------------------------------------------------------------- the screen's thread
+    def _accept(self, buffer: Buffer) -> bool:
+        if buffer.text.startswith("/"):
+            self._searched.find(buffer.text[1:])
+            self._app.layout.focus(self._searched.window)
+        else:
+            self._typed.put(buffer.text)
+        return False
+
+    def _pane(self) -> Pane:
+        """Return the pane that has the focus; at the prompt, the output."""
+        return next(
+            (each for each in self._panes if self._app.layout.has_focus(each.window)), self._log
+        )
+
+    def _begin(self, text: str) -> None:
+        self._searched = self._pane()
+        self._app.layout.focus(self._input)
+        self._input.document = Document(text)
+
+    def _interrupt(self) -> None:
+        self._begin("")
+        if self._busy:
+            os.kill(os.getpid(), signal.SIGINT)
+
+    def _choose(self) -> None:
+        """Go to the line or event under the cursor."""
+        pane = self._pane()
+        if pane is self._events:
+            self._typed.put(f"goto {pane.rows.current}")
+        elif pane is self._source and self._session.opened:
+            self._typed.put(
+                f"goto {self._session.trace.stops[self._session.focus].file}:{pane.rows.current + 1}"
+            )
+
+    def _keys(self) -> KeyBindings:
+        keys, put = entering(), self._typed.put
+        in_pane = Condition(lambda: self._app.layout.current_buffer is None)
+        empty = has_focus(self._input) & Condition(lambda: not self._input.text)
+
+        def bind(names: str, do: Callable[[], object], when: Any = True) -> None:
+            def pressed(_event: KeyPressEvent) -> None:
+                do()
+
+            for name in names.split():
+                keys.add(*name.split(","), filter=when)(pressed)
+
+        for key, command in KEYS.items():
+            bind(key, partial(put, command))
+        bind("f9", lambda: put(lambda: self._toggle(self._source.rows.current + 1)))
+        bind("escape,left", lambda: put(partial(self._revisit, -1)))
+        bind("escape,right", lambda: put(partial(self._revisit, 1)))
+        bind("c-c", self._interrupt, in_pane | has_focus(self._input))
+        bind("c-d", partial(put, "quit"), in_pane | empty)
+        bind("c-g", partial(self._begin, "goto "), in_pane | empty)
+        bind("tab", lambda: self._app.layout.focus_next(), in_pane | empty)
+        bind("pageup", lambda: self._pane().scroll(-6))
+        bind("pagedown", lambda: self._pane().scroll(6))
+        bind("up k", lambda: self._pane().scroll(-1), in_pane)
+        bind("down j", lambda: self._pane().scroll(1), in_pane)
+        bind("enter", self._choose, in_pane)
+        bind(": escape", partial(self._begin, ""), in_pane)
+        bind("/", partial(self._begin, "/"), in_pane)
+        return keys
+
+
+def _breakpoints(session: Session) -> dict[int, int]:
+    """Return the numbers of the breakpoints in the file that is shown, by their lines."""
+    file = session.trace.stops[session.focus].file
+    places = (
+        (number, line_of(each.what))
+        for number, each in session.breakpoints.items()
+        if each.kind == "break"
+    )
+    return {
+        at[1]: number
+        for number, at in places
+        if at and file.endswith(at[0] or session.trace.code.file)
+    }
+
+
+def _source(session: Session) -> Rows:
+    stops = session.trace.stops
+    stop, breakpoints = stops[session.focus], _breakpoints(session)
+    lines = session.trace.code.lines(stop.file)
+    paint = _painted_file(lexer_of(session), "\n".join(lines))
+    marks = {stops[at].line: "▷" for at in session.frames() if stops[at].file == stop.file} | {
+        stop.line: "▶"
+    }
+
+    def row(at: int) -> StyleAndTextTuples:
+        is_here = at + 1 == stop.line
+        return [
+            ("class:error", "●" if at + 1 in breakpoints else " "),
+            ("class:bar" if is_here else "class:faint", f"{at + 1:>3} {marks.get(at + 1, ' ')}"),
+            *((f"{part[0]} {'bold' * is_here}", part[1]) for part in paint(at)),
+        ]
+
+    return Rows(len(lines), row, max(0, min(stop.line, len(lines)) - 1))
+
+
+@lru_cache(8)
+def _painted_file(lexer: Lexer, text: str) -> Callable[[int], StyleAndTextTuples]:
+    return lexer.lex_document(Document(visible(text.expandtabs(4), keep="\n")))
+
+
+def _state(session: Session) -> Rows:
+    stops = session.trace.stops
+    stop = stops[session.focus]
+    before = stops[max(0, stop.statement - 1)].variables
+    lines = [Line(f" in {stop.frame.name}", "place")]
+    lines += [Line(f" raises {stop.error}", "error")] * bool(stop.error)
+    for name, text in {**stop.variables, **session.displayed()}.items():
+        is_new = name in stop.variables and before.get(name) != text
+        lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" * is_new))
+    shown = [*words.printable(lines)]
+    return Rows(len(shown), lambda at: painted(session, shown[at]))

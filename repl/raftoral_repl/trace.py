@@ -1,0 +1,349 @@
+"""A history replayed once, with a *stop* for each statement, event and error.
+
+A stop keeps its place and a short text of each variable, so a move in any direction is a look into a list. It keeps
+no objects, because Python code changes them in place. What needs the objects, such as an expression, replays again
+(`Trace.visit`); that replay is thrown away, so no expression can change what is shown.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
+
+from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
+from raftoral.replay.divergence import explain, render
+from raftoral.replay.failures import failure_of
+from raftoral.replay.history import RunEnded, take
+from raftoral.replay.interpreter import Replay
+from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
+from raftoral_repl.code import BRIEF, Frame
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from raftoral.ids import RunId
+    from raftoral.replay.history import Event
+    from raftoral.replay.joins import Branch
+    from raftoral.replay.waits import Wait
+    from raftoral_repl.code import Code
+
+T = TypeVar("T")
+
+STOPS_MAX: Final = 500_000
+"""The trace ends after so many stops: the code may compute without end."""
+
+
+class Stop(NamedTuple):
+    """A moment of a run, after ``position`` events.
+
+    The code is about to run a ``statement``, to take the ``event`` with that number or to ``raise`` the ``error``;
+    or it is at the ``end`` of what is recorded. Place and variables are those of the stop ``statement``, and
+    ``caller`` is the stop at which the frame around it stands; both are -1 if there is none.
+    """
+
+    kind: Literal["statement", "event", "raise", "end"]
+    position: int
+    frame: Frame
+    file: str
+    line: int
+    variables: Mapping[str, str]
+    statement: int
+    caller: int
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Thread:
+    """The workflow itself or one branch: from ``since[n]`` on it stands at the statement ``stops[n]``."""
+
+    frame: Frame
+    since: list[int] = field(default_factory=list)
+    stops: list[int] = field(default_factory=list)
+    ended: int = 2 * STOPS_MAX
+
+
+class _Enough(BaseException):
+    """Ends a replay from inside of the code."""
+
+
+class Trace:
+    """The stops of a history on some code. Raises `CorruptionError` for bytes that hold no event."""
+
+    def __init__(self, code: Code, run_id: RunId, history: Sequence[bytes]) -> None:
+        self.code, self.run_id, self.history = code, run_id, history
+        self.events = [take(data) for data in history]
+        self.stops: list[Stop] = []
+        self.event_stops: list[int] = []
+        self.threads: list[Thread] = []
+        self.asked: dict[str, tuple[int, Wait]] = {}
+        """Every step that was waited for, in their order, with the statement that asked for it."""
+        self.asked_after: dict[str, int] = {}
+        """After how many events each was asked for."""
+        self.diverges = False
+        self.problem: list[str] = []
+        """Why the code did not come to the end of the history."""
+        with closing(_Recorder(self)) as recorder:
+            self._record(recorder)
+            self.waits = dict(recorder.waits)
+            """What the run waits for at the end."""
+            self.bugs = [words for words, _ in recorder.bugs.values()]
+            self.cause = recorder.cause()
+            """The stop that raised the error which ended or parked the run, if one did."""
+        self._texts: dict[str, dict[int, str]] = {}
+
+    def _record(self, recorder: _Recorder) -> None:
+        try:
+            with self.code.listening(recorder):
+                for event, data in zip(self.events, self.history, strict=True):
+                    self.event_stops.append(len(self.stops))
+                    recorder.mark("event", path_of(event))
+                    recorder.feed(data)
+                recorder.run_ahead()  # A bug may lie behind a checkpoint that was never settled.
+        except NonDeterminismError as error:
+            self.diverges = True
+            found = explain(self.run_id, self.code.begin(), self.history)
+            self.problem = str(error).splitlines() if found is None else render(found)
+        except _Enough:
+            self.problem = [
+                f"the debugger follows {STOPS_MAX:,} statements; does the code loop for ever?"
+            ]
+        recorder.mark("end", next(iter(recorder.waits), ""))
+
+    def name_of(self, path: str) -> str:
+        """Return the activity, workflow, signal or update that a step waits for; empty for other steps."""
+        wait = self.asked[path][1] if path in self.asked else None
+        if isinstance(wait, ComputeWait):
+            return wait.effect.call.activity
+        return wait.effect.name if isinstance(wait, ChildWait | SignalWait | UpdateWait) else ""
+
+    def stack(self, at: int) -> list[int]:
+        """Return a stop, and then those at which the frames around it stand."""
+        found = [at]
+        while (caller := self.stops[found[-1]].caller) >= 0:
+            found.append(caller)
+        return found
+
+    def branches(self, at: int) -> dict[int, int]:
+        """Return the last statement of each thread that is alive at a stop, by the number of the thread."""
+        return {
+            number: each.stops[bisect_right(each.since, at) - 1]
+            for number, each in enumerate(self.threads)
+            if each.stops and each.stops[0] <= at < each.ended
+        }
+
+    def replay(self, position: int) -> Replay:
+        """Return a node's replay of the first events; the caller closes it."""
+        replay = Replay(self.run_id, self.code.begin(), known=self.history)
+        replay.feed_all(self.history[:position])
+        return replay
+
+    # -------------------------------------------------------------- with the objects of the run
+    def visit(self, stops: Iterable[int], look: Callable[[Any], T]) -> dict[int, T | RaftoralError]:
+        """Replay once, and return what ``look`` returns or raises for the scope of each of these statements."""
+        wanted = {at for at in stops if at >= 0}
+        if not wanted:
+            return {}
+        first = bisect_right(self.event_stops, min(wanted)) - 1
+        with (
+            closing(_Visitor(self, wanted, look)) as visitor,
+            suppress(_Enough, NonDeterminismError),
+        ):
+            visitor.feed_all(self.history[:first])
+            visitor.running = self.stops[0].frame
+            with self.code.listening(visitor):
+                for visitor.at, data in zip(
+                    self.event_stops[first:], self.history[first:], strict=False
+                ):
+                    visitor.feed(data)
+                visitor.run_ahead()
+        return visitor.found
+
+    def look(self, at: int, look: Callable[[Any], T]) -> T:
+        """Return what ``look`` returns for the scope at one stop, or raise what it raises."""
+        statement = max(
+            1, self.stops[at].statement
+        )  # Before the start: that of the first statement.
+        found = self.visit([statement], look).get(statement, UsageError("no code runs here"))
+        if isinstance(found, RaftoralError):
+            raise found
+        return found
+
+    def texts(self, expression: str) -> dict[int, str]:
+        """Return the value of an expression at each statement where it has one; `UsageError` if at none."""
+        if expression not in self._texts:
+            statements = (at for at, stop in enumerate(self.stops) if stop.kind == "statement")
+            found = self.visit(
+                statements,
+                lambda scope: self.code.text(self.code.evaluate(expression, scope), 1_000),
+            )
+            texts = {at: text for at, text in found.items() if isinstance(text, str)}
+            if not texts:
+                raise UsageError(
+                    f"it has a value at no statement: {next(reversed(found.values()), 'none runs')}"
+                )
+            self._texts[expression] = texts
+        return self._texts[expression]
+
+
+def path_of(event: Event) -> str:
+    """Return the path of an event; empty for one of the whole run."""
+    path: str = getattr(event, "path", "")
+    return path
+
+
+class _Recorder(Replay):
+    """The replay that writes the stops of a trace; a `Listener`."""
+
+    def __init__(self, trace: Trace) -> None:
+        self.running: Frame | None = None
+        super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
+        self._trace = trace
+        self._branch = self.root
+        self._threads: dict[Branch, Thread] = {}
+        self._errors: dict[int, tuple[int, BaseException]] = {}
+        self._texts: dict[str, tuple[object, str]] = {}
+
+    def _thread(self, branch: Branch) -> Thread:
+        if branch not in self._threads:
+            around = self._place(branch)
+            parent = self._trace.stops[around].frame if around >= 0 else None
+            self._threads[branch] = Thread(
+                Frame(branch.path or self._trace.code.definition.name, parent)
+            )
+            self._trace.threads.append(self._threads[branch])
+        return self._threads[branch]
+
+    def _place(self, branch: Branch) -> int:
+        """Return the statement at which a branch stands; for a compensation, that of the step which it undoes."""
+        thread = self._threads.get(branch)
+        if thread is not None and thread.stops:
+            return thread.stops[-1]
+        if branch.takes_back is not None and branch.path in self._trace.asked:
+            return self._trace.asked[branch.path][0]
+        around = branch.caller or (branch.join.parent if branch.join else None)
+        return -1 if around is None else self._place(around)
+
+    def statement(self, frame: Frame, file: str, line: int, scope: Any) -> None:
+        stops, code = self._trace.stops, self._trace.code
+        if len(stops) >= STOPS_MAX:
+            raise _Enough
+        variables = {}
+        for name, one in code.variables(scope).items():
+            known = self._texts.get(name)
+            if known is None or known[0] is not one.value or code.may_change(one.value):
+                text = code.text(one, BRIEF)
+                known = self._texts[name] = (
+                    one.value,
+                    known[1] if known and known[1] == text else text,
+                )
+            variables[name] = known[1]
+        shared = stops[-1].variables if stops[-1].variables == variables else variables
+        frame.last, caller = len(stops), frame.parent.last if frame.parent else -1
+        self.stands_in(frame)
+        stops.append(
+            Stop("statement", self.position, frame, file, line, shared, frame.last, caller)
+        )
+
+    def stands_in(self, frame: Frame) -> None:
+        thread = self._thread(self._branch)
+        thread.since.append(len(self._trace.stops))
+        thread.stops.append(frame.last)
+
+    def raised(self, error: BaseException, frame: Frame | None = None) -> None:
+        at = self._place(self._branch) if frame is None else frame.last
+        if id(error) not in self._errors and at >= 0 and isinstance(error, Exception | Cancelled):
+            stops, (name, message, _) = self._trace.stops, failure_of(error)
+            self._errors[id(error)] = len(stops), error
+            words = f"{name!s}: {message!s}".removesuffix(": ")
+            stops.append(stops[at]._replace(kind="raise", position=self.position, error=words))
+
+    def mark(self, kind: Literal["event", "end"], path: str) -> None:
+        """Add a stop at the statement where the branch of a path stands."""
+        stops, code = self._trace.stops, self._trace.code
+        at = self._place(self._owners.get(path, self.root))
+        if at < 0:
+            stops.append(
+                Stop(
+                    kind,
+                    self.position,
+                    self._thread(self.root).frame,
+                    code.file,
+                    code.line,
+                    {},
+                    -1,
+                    -1,
+                )
+            )
+        else:
+            stops.append(stops[at]._replace(kind=kind, position=self.position))
+
+    def cause(self) -> int | None:
+        """Return the stop at which the error was raised that has ended or parked the run."""
+        last = self._trace.events[-1]
+        error = (
+            self._ended_with[1] if isinstance(last, RunEnded) and last.status == "failed" else None
+        )
+        error = next((bug for _, bug in self.bugs.values()), error)
+        return self._errors[id(error)][0] if id(error) in self._errors else None
+
+    def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
+        self._branch, self.running = branch, self._thread(branch).frame
+        try:
+            if error is not None:
+                self.raised(error)
+            super()._advance(branch, error, value)
+        finally:
+            self.running = None
+
+    def _wait(self, branch: Branch, wait: Wait) -> None:
+        self._trace.asked[wait.path] = self._place(branch), wait
+        self._trace.asked_after[wait.path] = self.position
+        super()._wait(branch, wait)
+
+    def _stand_still(self, branch: Branch, error: BaseException) -> None:
+        self.raised(error)
+        super()._stand_still(branch, error)
+
+    def _finish(self, branch: Branch, value: object, error: BaseException | None) -> None:
+        if error is not None:
+            self.raised(error)
+        if branch is not self.root:
+            self._thread(branch).ended = len(self._trace.stops)
+        super()._finish(branch, value, error)
+
+
+class _Visitor(Replay):
+    """A replay that finds the statements of a trace again; a `Listener`."""
+
+    def __init__(self, trace: Trace, wanted: set[int], look: Callable[[Any], Any]) -> None:
+        self.running: Frame | None = None
+        super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
+        self.at = 0
+        self.found: dict[int, Any] = {}
+        self._stops, self._wanted, self._final, self._look = trace.stops, wanted, max(wanted), look
+
+    def statement(self, frame: Frame, file: str, line: int, scope: Any) -> None:
+        # Not simply the next one: a function with a cache ran only in the first replay.
+        for at in range(self.at + 1, len(self._stops)):
+            stop = self._stops[at]
+            if stop.kind in ("event", "end"):
+                return
+            if (stop.kind, stop.line, stop.file) == ("statement", line, file):
+                self.at = at
+                break
+        if self.at in self._wanted:
+            try:
+                self.found[self.at] = self._look(scope)
+            except RaftoralError as error:
+                self.found[self.at] = error.with_traceback(None)
+        if self.at >= self._final:
+            self.running = None
+            raise _Enough
+
+    def raised(self, error: BaseException, frame: Frame | None = None) -> None:
+        """Do nothing: the trace has all errors."""
+
+    def stands_in(self, frame: Frame) -> None:
+        """Do nothing: the trace has all frames."""

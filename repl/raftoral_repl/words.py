@@ -1,0 +1,117 @@
+"""Stops, events and source as lines of text. A style is a word for what a line is; terminals choose the colours."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.replay.text import text_of, visible
+from raftoral.replay.waits import ComputeWait, describe_waiting
+from raftoral.replay.wording import describe
+from raftoral.values import format_span, instant_of, span_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from raftoral_repl.forks import History
+    from raftoral_repl.session import Session
+    from raftoral_repl.trace import Stop, Trace
+
+
+class Line(NamedTuple):
+    """A line of output: plain, or a ``place``, ``source``, ``note``, ``changed`` or ``error``."""
+
+    text: str
+    style: str = ""
+
+
+def printable(lines: Iterable[Line | str]) -> Iterator[Line]:
+    """Yield single lines in which no text of a history can control the terminal."""
+    for each in lines:
+        text, style = (each, "") if isinstance(each, str) else each
+        yield from (Line(visible(part.expandtabs(4)).rstrip(), style) for part in text.split("\n"))
+
+
+def place(stop: Stop) -> str:
+    """Return ``order.rwf:12 in pages[3]``."""
+    return f"{Path(stop.file).name}:{stop.line} in {stop.frame.name}"
+
+
+def statement(trace: Trace, stop: Stop) -> str:
+    """Return the line of source at which a stop is."""
+    return "".join(trace.code.lines(stop.file)[stop.line - 1 : stop.line]).strip()
+
+
+def instant(millis: int) -> str:
+    """Return a time in UTC."""
+    return text_of(instant_of(millis))
+
+
+def since_start(history: History, millis: int) -> str:
+    """Return a time as ``+1h4m`` after the start of the run."""
+    return f"+{format_span(span_of(millis - history.times[0]))}"
+
+
+def event(history: History, number: int) -> str:
+    """Return an event with its number and time."""
+    return f"{number:>3} {since_start(history, history.times[number]):>9}  {describe(history.trace.events[number])}"
+
+
+def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Line]:
+    """Yield the variables that are new, or have another value."""
+    for name, text in after.items():
+        if before.get(name) != text:
+            yield Line(
+                f"  {name} = {text}{f'  (was {before[name]})' if name in before else ''}", "changed"
+            )
+
+
+def opened(session: Session) -> Iterator[Line | str]:
+    """Yield what was opened, and where the user stands."""
+    view = session.run.view
+    yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
+    if session.trace.code.definition.meaning_hash != view.meaning_hash:
+        yield Line("this is other code than the run was recorded with", "note")
+    yield from stopped(session)
+
+
+def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
+    """Yield where the user stands and why, and what has changed since the stop ``before``."""
+    trace, stop = session.trace, session.trace.stops[session.focus]
+    for number, each in session.hit if session.focus == session.at else ():
+        words = each.hits(trace)[session.at]
+        yield Line(f"{each.kind} {number}, {each}{words and ': '}{words}", "note")
+    yield Line(f"> {place(stop)}", "place")
+    yield Line(f"  {statement(trace, stop)}", "source")
+    if before is not None:
+        yield from changes(before.variables, stop.variables)
+    yield from (f"  {name}: {text}" for name, text in session.displayed().items())
+    if stop.kind == "event":
+        yield f"  event {stop.position}: {describe(trace.events[stop.position])}"
+    elif stop.kind == "raise":
+        yield Line(f"  raises {stop.error}", "error")
+    elif stop.kind == "end":
+        yield from ending(session.run.current)
+
+
+def ending(history: History) -> Iterator[Line]:
+    """Yield how a history ends."""
+    trace = history.trace
+    if trace.problem:
+        yield Line(
+            f"the code does not follow the history at event {trace.stops[-1].position}:", "error"
+        )
+        yield from (Line(f"  {line}") for line in trace.problem)
+        return
+    yield from (Line(f"the run is parked by a bug: {bug}", "error") for bug in trace.bugs)
+    for wait in [*trace.waits.values()][:10]:
+        attempt = (
+            f", attempt {wait.attempt}"
+            if isinstance(wait, ComputeWait) and wait.attempt > 1
+            else ""
+        )
+        yield Line(f"the run waits for {describe_waiting(wait)}{attempt}", "note")
+    if len(trace.waits) > 10:
+        yield Line(f"and for {len(trace.waits) - 10} more steps", "note")
+    if not trace.waits and not trace.bugs:
+        yield Line(f"the end: {describe(trace.events[-1])}", "note")

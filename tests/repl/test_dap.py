@@ -1,0 +1,75 @@
+"""`raftoral dap`, driven by the client that debugpy uses for the Debug Adapter Protocol."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from queue import SimpleQueue
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+pytestmark = pytest.mark.processes
+
+
+def test_an_editor_sets_breakpoints_steps_back_and_reads_variables() -> None:
+    """Branches are threads, values can be opened, and a bad request does not end the session."""
+    from debugpy.common.messaging import JsonIOStream, JsonMessageChannel, MessageHandlingError
+
+    events: SimpleQueue[Any] = SimpleQueue()
+    command = [sys.executable, "-m", "raftoral", "dap"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        handlers = SimpleNamespace(event=events.put, disconnect=lambda: None)
+        channel = JsonMessageChannel(JsonIOStream.from_process(process), handlers)
+        channel.start()
+
+        def ask(request: str, /, **arguments: Any) -> Any:
+            return channel.request(request, arguments)
+
+        def stopped() -> Any:
+            while (event := events.get(timeout=20)).event != "stopped":
+                pass
+            return ask("stackTrace", threadId=event.body["threadId"])["stackFrames"][0]
+
+        def inside(value: Any) -> dict[str, Any]:
+            found = ask("variables", variablesReference=value["variablesReference"])
+            return {each["name"]: each for each in found["variables"]}
+
+        try:
+            assert ask("initialize", adapterID="raftoral")["supportsStepBack"]
+            with pytest.raises(MessageHandlingError, match="no history that can be read"):
+                ask("launch", history="cut.rhx")
+            ask("launch", history="checkout.rwf")
+            source = {"path": str(Path("checkout.rwf").resolve())}
+            wanted = [{"line": 24, "condition": "score > 0.5"}, {"line": 39}]
+            found = ask("setBreakpoints", source=source, breakpoints=wanted)["breakpoints"]
+            assert [each["verified"] for each in found] == [True, False]
+            ask("configurationDone")
+            assert stopped()["line"] == 25
+            ask("reverseContinue", threadId=3)
+            top = stopped()
+            assert (top["name"], top["line"], top["source"]["path"]) == (
+                "checks/fraud",
+                24,
+                source["path"],
+            )
+            variables = inside(ask("scopes", frameId=top["id"])["scopes"][0])
+            assert variables["score"]["value"] == "0.83"
+            assert inside(inside(variables["items"])["1"])["price"]["value"] == "120EUR"
+            ask("stepBack", threadId=3)
+            top = stopped()
+            assert ask("evaluate", expression="fee", frameId=top["id"])["result"] == "5EUR"
+            names = [each["name"] for each in ask("threads")["threads"]]
+            assert names == ["checkout", "checks/fraud", "checks/shipping"]
+            assert (
+                "fork1"
+                in ask("evaluate", expression="edit score result = 0.1", context="repl")["result"]
+            )
+            assert stopped()["line"] == 23
+            ask("disconnect")
+            assert process.wait(10) == 0
+        finally:
+            process.kill()
+            channel.wait()

@@ -1,0 +1,107 @@
+"""What holds for every history, shown on programs by chance."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftoral.errors import RaftoralError
+from raftoral.lang.compile import Source, compile_source
+from raftoral.registry.definition import rwf_definition
+from raftoral.registry.files import beside
+from raftoral.runtime.services.rhx import write_rhx
+from raftoral.testing import World, run_trial
+from raftoral_repl import recording
+from raftoral_repl.code import BRIEF
+from raftoral_repl.commands import execute
+from raftoral_repl.commands.table import COMMANDS
+from raftoral_repl.forks import Forking
+from raftoral_repl.opening import DEMO, Cluster, Sources
+from raftoral_repl.session import Session
+from raftoral_repl.suggest import suggest
+from tests.lang.pairs import Pair
+from tests.lang.test_pairs import compiled, history, mocks
+
+SEEDS = range(int(os.environ.get("RAFTORAL_SEEDS", "12")))
+ARGUMENTS = (
+    "", "", "1", "3", "7", "99999", "n", "n +", "end", "cause", "+2s", ":12", "'1", "2s", "s(x: 1)", "a.b", "fork1", "²",
+    "result = 2", "a.b returns 1", "fails Timeout", "4 result = 1", "5 fails Timeout", "a.b fails Timeout", "\0", '"',
+    "x.rhx --redact n", "event:TimerFired", "2 5", "status", "approve(by='x')",
+)  # fmt: skip
+
+
+def opened(file: str) -> Session:
+    """Return a session on a file."""
+    session = Session(Sources(Cluster(""), "shop.py"))
+    session.open(file)
+    return session
+
+
+def by_chance(seed: int) -> Session:
+    """Return a session on the run of a random program; for the first seeds, on Python runs."""
+    if seed < 2:
+        return opened(("paid.rhx", "parked.rhx")[seed])
+    units = compiled(Pair(Random(seed).randrange).text)
+    world = World(definitions=[*map(rwf_definition, units)], mocks=mocks(timed=True))
+    history(world)
+    Path("w.rhx").write_bytes(write_rhx(world.exported()))
+    return opened("w.rhx")
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_expression_sees_the_variables_that_a_stop_shows(seed: int) -> None:
+    """The second replay finds each statement of the first, wherever it begins to listen."""
+    trace = by_chance(seed).trace
+    assert not trace.problem
+    code = trace.code
+    for at, stop in [*enumerate(trace.stops)][1:80]:
+        seen = trace.look(
+            at, lambda scope: {n: code.text(v, BRIEF) for n, v in code.variables(scope).items()}
+        )
+        assert seen == stop.variables, at
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_fork_without_a_change_is_the_history(seed: int) -> None:
+    """So all that differs in a fork follows from its change."""
+    recorded = by_chance(seed).run.current
+    for cut in range(1, len(recorded.times), 1 + len(recorded.times) // 8):
+        with closing(Forking(recorded, cut)) as forking:
+            fork = forking.finish("", "")
+        assert fork.trace.events[: len(recorded.times)] == recorded.trace.events, cut
+        assert fork.times[: len(recorded.times)] == recorded.times
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
+    """Whatever is typed gets an answer or a typed error, and every fork replays."""
+    session, chance = by_chance(seed), Random(seed)
+    before, names = (
+        [*session.trace.history],
+        sorted(COMMANDS.keys() - {"quit", "open", "attach", "runs"}),
+    )
+    for _ in range(400):
+        name = chance.choice([*names, *["edit", "drop", "answer", "goto"] * 4])
+        line = f"{name} {chance.choice(ARGUMENTS) * bool(COMMANDS[name].usage)}"
+        suggest(session, line)
+        with suppress(RaftoralError):
+            list(execute(session, line))
+        assert not session.trace.problem, line
+    assert session.run.histories[0].trace.history == before
+
+
+@pytest.mark.parametrize(
+    "file", sorted(Path(DEMO).parent.glob("*.rwf")), ids=lambda path: path.stem
+)
+def test_the_runs_of_the_examples_can_be_kept_as_tests(file: Path) -> None:
+    """Races, sagas, imports, children and enums are all written so that they compile and pass."""
+    made = compile_source(Source(file.name, file.read_text()), beside(file))
+    for trial in made.trials:
+        Path("w.rhx").write_bytes(write_rhx(run_trial(trial, made).exported))
+        text = recording.test_of(opened("w.rhx").run.current, "again", file)
+        again = compile_source(Source(file.name, file.read_text() + text), beside(file))
+        assert run_trial(again.trials[-1], again).passed

@@ -1,0 +1,118 @@
+"""The debugger in a real terminal, which tmux provides."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import time
+from io import StringIO
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+from rich.console import Console
+from rich.text import Text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(
+        not shutil.which("tmux"), reason="install tmux to test the debugger's screen"
+    ),
+]
+
+SCREENS = Path(__file__).with_name("screens")
+
+
+def tmux(*words: str) -> str:
+    """Talk to a server of this test's own."""
+    return subprocess.check_output(
+        ["tmux", "-u", "-f", "/dev/null", "-S", "tmux", *words], encoding="utf-8"
+    )
+
+
+@pytest.fixture(autouse=True)
+def _server(_folder: None) -> Iterator[None]:
+    yield
+    tmux("kill-server")
+
+
+def start(arguments: str, settings: str = "") -> None:
+    """Start the debugger."""
+    command = (
+        f"env -u NO_COLOR PYTHONUTF8=1 {settings} {sys.executable} -m raftoral repl {arguments}"
+    )
+    tmux(
+        "new-session",
+        "-d",
+        "-x",
+        "130",
+        "-y",
+        "32",
+        f"trap : INT; {command}; echo exit $?; sleep 60",
+    )
+
+
+def press(*keys: str, until: str) -> None:
+    """Type, and wait until the screen has a text."""
+    if keys:
+        tmux("send-keys", *keys)
+    deadline = time.monotonic() + 20
+    while until not in (screen := tmux("capture-pane", "-p")):
+        assert time.monotonic() < deadline, f"{screen}\nlacks\n{until}"
+        time.sleep(0.03)
+
+
+def test_the_full_screen(rewrite: bool) -> None:
+    """Keys and commands move all panes; Ctrl-C and a narrow window leave the session as it is."""
+
+    def compare(name: str) -> None:
+        if rewrite:
+            time.sleep(2)
+            (SCREENS / f"{name}.txt").write_text(tmux("capture-pane", "-p"))
+        press(until=(SCREENS / f"{name}.txt").read_text())
+
+    start("--demo")
+    press(until="test:7>")
+    press("goto start", "Enter", "F11", until="16 ▶")
+    press("back", "Enter", until="15 ▶")
+    press("b 30", "Enter", "F5", until="● 30 ▶")
+    press("frame checks/f", "Tab", until="frame checks/fraud")
+    press("Enter", until="23 ▶")
+    compare("branch")
+    press("edit score result = (", "Enter", "0.1)", "Enter", until="fork1:6>")
+    press("F7", "F11", until="24 ▶")
+    compare("fork")
+    if rewrite:
+        console = Console(record=True, width=130, file=StringIO())
+        console.print(Text.from_ansi(tmux("capture-pane", "-p", "-e")))
+        picture = console.export_svg(title="raftoral repl --demo")
+        without_fonts = (
+            picture[: picture.index("@font-face")] + picture[picture.index(".terminal-") :]
+        )
+        (SCREENS.parents[2] / "repl" / "screen.svg").write_text(without_fonts)
+    press("M-Left", until="23 ▶")
+    press("Tab", "/card.charge(email,", "Enter", "F9", until="● 39")
+    press("C-c", "fork recorded", "Enter", until="test:6>")
+    tmux("resize-window", "-x", "60", "-y", "24")
+    compare("narrow")
+    press("q", "Enter", until="exit 0")
+
+
+@pytest.mark.parametrize("mode", ["", "--lines"])
+def test_ctrl_c_ends_the_command_and_not_the_session(mode: str) -> None:
+    """Also without colours; and Ctrl-R finds what was typed."""
+    start(f"paid.rhx --app shop.py {mode}", "NO_COLOR=1")
+    press(until="run:1>")
+    press("p len(order.items) * 111", "Enter", until="222")
+    assert "[35m" not in tmux("capture-pane", "-p", "-e")
+    press("p open('busy', 'w') and any(x for x in iter(int, 1))", "Enter", until="iter")
+    while not Path("busy").exists():
+        time.sleep(0.02)
+    press("C-c", until="interrupted; `quit` or Ctrl-D leaves\nrun:1>")
+    press("C-r", "111", "Enter", until="run:1> p len")
+    press("End", "1", "Enter", until="2222\nrun:1>")
+    press("C-d", until="exit 0")
