@@ -208,6 +208,10 @@ class Core:
         if self.term != term:
             self.term = term
             self.vote = NOBODY
+            # The next leader may replace entries before they are stored, so they are not acknowledged any more.
+            self.messages_after_sync = [
+                each for each in self.messages_after_sync if each.type is not MessageType.APPEND_RESPONSE
+            ]
         self.leader = NOBODY
         self.election_elapsed = 0
         self.election_timeout = self.config.election_ticks + self.config.chance(

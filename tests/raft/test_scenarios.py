@@ -77,6 +77,26 @@ def test_an_acknowledgement_from_an_earlier_reign_does_not_count() -> None:
     assert (match(leader, 2), leader.commit) == before
 
 
+def test_entries_that_are_replaced_before_the_sync_are_not_acknowledged() -> None:
+    """A follower reads the appends of two leaders at once; those of the old one never reach its disk."""
+    network = Network(5, pre_vote=False, check_quorum=False)
+    network.elect(1).propose(b"lost")
+    held: list[Message] = []
+
+    def lose(message: Message) -> bool:
+        if message.to == 5 and message.type is MessageType.APPEND:
+            held.append(message)
+        return bool({message.from_, message.to} & {1, 5})
+
+    network.lose = lose
+    network.settle()
+    network.elect(2)
+    assert {message.from_ for message in held} == {1, 2}
+    for message in held:
+        network[5].step(message)
+    assert {message.to for message in network[5].ready().messages_after_sync} == {2}
+
+
 def test_a_late_refusal_takes_nothing_back() -> None:
     """Old refusals and appends that come again after a reconnection shorten no log."""
     network = Network(3, pre_vote=False, check_quorum=False, message_bytes_max=20)
