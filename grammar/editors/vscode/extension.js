@@ -1,11 +1,19 @@
-// Starts `raftoral lsp` and leaves everything else to it.
-const { workspace } = require("vscode");
+// Starts `raftoral lsp` and `raftoral dap`, and leaves everything else to them.
+const { DebugAdapterExecutable, debug, workspace } = require("vscode");
 const { LanguageClient } = require("vscode-languageclient/node");
 
 let client;
 
-function activate() {
+function activate(context) {
   const [command, ...args] = workspace.getConfiguration("raftoral").get("command");
+  context.subscriptions.push(
+    debug.registerDebugAdapterDescriptorFactory("raftoral", {
+      createDebugAdapterDescriptor: (session) =>
+        new DebugAdapterExecutable(command, [...args.slice(0, -1), "dap"], {
+          cwd: session.workspaceFolder?.uri.fsPath,
+        }),
+    }),
+  );
   client = new LanguageClient(
     "raftoral",
     "Raftoral",
