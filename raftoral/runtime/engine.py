@@ -446,7 +446,7 @@ class Engine:
             for executor in self.executors.values():
                 executor.amended()  # The snapshot may hold corrections.
         if group in self.executors:
-            self.executors[group].load()
+            self.executors[group].replaced()
             self.services.replaced(group)
 
     def _look_for_the_end(self) -> None:

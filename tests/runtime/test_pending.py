@@ -78,6 +78,28 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
 
 
 @run
+async def test_an_attempt_that_a_snapshot_ends_counts() -> None:
+    """The owner lagged and stays the owner; its next attempt has the next number."""
+    begun: list[int] = []
+
+    @activity("charge")
+    async def charge() -> None:
+        begun.append(current().attempt)
+        await asyncio.sleep(3_600 if len(begun) == 1 else 0)
+
+    @workflow("w", version=1)
+    def w() -> Flow[None]:
+        yield from Compute("payment", charge)
+
+    async with cluster(registry(w)) as made:
+        made.start("r", w)
+        await made.until(lambda: len(begun) == 1)
+        made.members[0].executor.replaced()
+        await made.ended("r")
+        assert begun == [1, 2]
+
+
+@run
 async def test_a_step_that_loses_five_owners_in_a_row_parks_its_run() -> None:
     """An activity that ends its process is begun five times, and again once people let it go on."""
     begun: list[int] = []

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from asyncio import Future
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftoral.ids import Index, Position, RunId
+    from raftoral.ids import Epoch, Index, Position, RunId
     from raftoral.kv import Reader
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
@@ -127,6 +127,8 @@ class Executor:
         self._scheduled = False
         self._heartbeats_at = 0.0
         self._behind: set[RunId] = set()
+        self._cut: dict[RunId, Epoch] = {}
+        """Runs whose attempts a snapshot has ended, with their epochs then."""
         self._young: dict[RunId, float] = {}
         """Runs of others that began just now, and when: most of them end before they are needed here."""
         self._slow: Counter[RunId] = Counter()
@@ -140,7 +142,7 @@ class Executor:
 
     # -------------------------------------------------------------- opening and closing
     def load(self) -> None:
-        """Begin again with every live run of the applied state; also after a snapshot came in.
+        """Begin again with every live run of the applied state.
 
         The generators are built in slices, those of runs that this node owns first.
         """
@@ -153,6 +155,16 @@ class Executor:
         self._look_at_own()
         self._agenda.add_backlog(self.asleep)
         self._work()
+
+    def replaced(self) -> None:
+        """Begin again after a snapshot came in. Attempts that are under way are lost, and count as that."""
+        self._cut |= {
+            each.id: each.core.run.epoch
+            for each in self.live.values()
+            if each.core.run.owner == self._node and not each.core.idle()
+        }
+        self.load()
+        self._cut = {run_id: epoch for run_id, epoch in self._cut.items() if self.is_live(run_id)}
 
     def close(self) -> None:
         """Drop every generator and stop what is under way; what is not settled is run again."""
@@ -379,6 +391,7 @@ class Executor:
         if not run.live:
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
+            self._cut.pop(run.id, None)
             self.live.pop(run.id, None)
             self.asleep.pop(run.id, None)
             if live is not None:
@@ -472,7 +485,12 @@ class Executor:
             live = self._awaken(run_id)
         else:
             self.live.move_to_end(run_id)
-        if self._published and not self._chooses_version(live) and not self._takes_correction(live):
+        if self._cut.get(run_id) == live.core.run.epoch:
+            # Only a new epoch gives the next attempt a number of its own.
+            live.cut = True
+            if not live.core.leaving:
+                self._driver.hand_over(live, self._node, "a snapshot has ended its attempts")
+        elif self._published and not self._chooses_version(live) and not self._takes_correction(live):
             self._driver.act(live)
 
     def _chooses_version(self, live: Live) -> bool:
