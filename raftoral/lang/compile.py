@@ -14,8 +14,6 @@ from raftoral.lang import boundary, imports
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.evaluate.run import Evaluation, queries_of, start
-from raftoral.lang.format import format_source
-from raftoral.lang.read import read
 from raftoral.lang.source import Source
 
 if TYPE_CHECKING:
@@ -102,6 +100,9 @@ def compile_source(source: Source, load: Load | None = None) -> Compiled:
     is stored is compiled from the canonical text, so that lines mean the lines of that; what there
     is to say speaks of the text that was given.
     """
+    # Late: a node runs stored programs, and loading the parser would be a tenth of its start.
+    from raftoral.lang.read import read
+
     given, files = imports.split(source.clean())
     given = given.clean()
 
@@ -128,6 +129,8 @@ def compile_source(source: Source, load: Load | None = None) -> Compiled:
 
 
 def _formatted(source: Source) -> str:
+    from raftoral.lang.format import format_source
+
     text = format_source(source, Diagnostics())
     assert text is not None, "what parses has a layout"
     return text
