@@ -23,6 +23,7 @@ from raftoral.machines import (
     schedules,
 )
 from raftoral.machines.commands import AddNode, FormCluster
+from raftoral.registry import catalog
 
 if TYPE_CHECKING:
     from raftoral.ids import Index
@@ -34,7 +35,7 @@ GAP: Final = 2**20
 
 _NODES: Final = b"n/"
 _GONE: Final = b"x/"
-_KEPT: Final = (b"d/", _GONE)
+_KEPT: Final = (*catalog.PREFIXES, _GONE)
 
 
 def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader, Transaction
 
+PREFIXES: Final = (b"d/", b"s/", b"r/")
+"""All keys of the registry begin with one of these."""
+
 VERSION_MAX: Final = 2**31 - 1
 NOTE_LENGTH_MAX: Final = 1_000
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftoral.ids import Index
+from raftoral.kv import Overlay
 from raftoral.machines import commands
+from raftoral.machines.refounding import refound
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition, Interface
 from tests.machines.test_management import Zero
@@ -171,3 +174,13 @@ def test_the_versions_that_new_runs_take_are_found() -> None:
     }  # fmt: skip
     zero.stand(2, "active", 10)
     assert "w version 1" in {str(each) for each in catalog.in_use(zero.state)}
+
+
+def test_a_restored_cluster_knows_which_versions_were_taken_back() -> None:
+    """A bad version must not get new runs again because of a backup."""
+    zero = Versions()
+    zero.apply(commands.FormCluster("old", 1))
+    zero.stand(1, "active")
+    restored = Overlay(zero.state)
+    refound(restored, Index(99), "new", "n1")
+    assert catalog.for_new_runs(restored, "w") == catalog.find(restored, "w", 1)
