@@ -43,6 +43,7 @@ _FIXED: Final = frozenset({str, bytes, int, float, bool, type(None)})
 _BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", dict: "{}", set: "{}"}
 _NOT_OWN: Final = (*INSTALLED, str(Path(__file__).parent))
 DEPTH_MAX: Final = 12
+HEAD: Final = 30
 
 
 class PythonCode(Code):
@@ -219,8 +220,14 @@ def _parts(value: Any) -> Iterable[tuple[str, object]] | None:
     return None if names is None else ((name, getattr(value, name, None)) for name in names)
 
 
-def _pieces(value: object, depth: int) -> Iterator[str]:
+def _pieces(value: Any, depth: int) -> Iterator[str]:
     kind = type(value)
+    if kind is list and depth and len(value) > HEAD and _FIXED.issuperset(map(type, value[:HEAD])):
+        # A long list is shown at each statement, and this is all that a short text needs of it.
+        yield repr(value[:HEAD])[:-1]
+        yield from (f", {''.join(_pieces(item, depth - 1))}" for item in value[HEAD:])
+        yield "]"
+        return
     parts = None if kind in _FIXED or not depth else _parts(value)
     if parts is None:
         yield text_of(_content(value))
