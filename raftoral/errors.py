@@ -37,6 +37,18 @@ class InvalidInput(UsageError):
     code = "invalid_input"
 
 
+class Unauthenticated(UsageError):
+    """The request has no token or certificate, or one that is unknown, expired or revoked."""
+
+    code = "unauthenticated"
+
+
+class Forbidden(UsageError):
+    """The caller lacks a scope; the message names it."""
+
+    code = "forbidden"
+
+
 class UnknownDefinition(UsageError):
     """No workflow with this name (and version) is deployed."""
 

@@ -41,3 +41,10 @@ def _one_group(monkeypatch: pytest.MonkeyPatch) -> None:
     and on a busy machine they do not answer each other in time.
     """
     monkeypatch.setattr(joining, "GROUPS", 1)
+
+
+@pytest.fixture(autouse=True)
+def _no_tokens(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the nodes that a test starts as processes trust it; `tests/security` has those that do not."""
+    if request.node.get_closest_marker("processes"):
+        monkeypatch.setenv("RAFTORAL_TRUST", "user")

@@ -7,22 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
+from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.routing import Route
 
-from raftoral.api import bodies, cluster, runs, schedules
+from raftoral.api import access, bodies, cluster, runs, schedules, tokens
 from raftoral.api.endpoints import Endpoint, Segments, check_query, optional_number
 from raftoral.api.failures import answer_for, refusal
 from raftoral.api.guard import Guard
-from raftoral.api.streams import streamed
+from raftoral.api.streams import Message, streamed
 from raftoral.codec import MEDIA_TYPE, pack
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError
@@ -37,6 +38,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     *runs.ENDPOINTS,
     *schedules.ENDPOINTS,
     *cluster.ENDPOINTS,
+    *tokens.ENDPOINTS,
 )
 
 
@@ -45,32 +47,67 @@ def application(
     bound_to: str | None = "127.0.0.1",
     *,
     mounted: bool = False,
+    trust: str = "none",
+    origins: Sequence[str] = (),
     lifespan: Lifespan[Starlette] | None = None,
 ) -> Starlette:
     """Return the ASGI application of ``node``.
 
     ``bound_to`` is the host that the server listens on: besides loopback names it is the only one
-    that a request's Host header may name. None: any name, and any client. Set its ``state.stopping``
+    that the Host header of a request without a token may name. None: any name. ``trust`` and ``origins`` are
+    those of `Node`. Set its ``state.stopping``
     before the server stops, so that streams end; one that is ``mounted`` ends them by itself.
     """
-    routes = [Route(e.path, partial(_answer, node, e), methods=[e.method]) for e in ENDPOINTS]
-    routes.append(Route("/openapi.json", partial(_openapi, node), methods=["GET"]))
+    described = Endpoint("GET", "/openapi.json", "read", "", _openapi, dict)
+    routes = [
+        Route(e.path, partial(_audited, node, e), methods=[e.method])
+        for e in (*ENDPOINTS, described)
+    ]
+    allowed = ["authorization", "content-type", "last-event-id"]
+    cors = Middleware(
+        CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=allowed
+    )
     app = Starlette(
         routes=routes,
         middleware=[
-            Middleware(Guard, bound_to=bound_to, mounted=mounted),
+            *([cors] if origins else []),
+            Middleware(Guard, bound_to=None if trust == "none" else bound_to),
             Middleware(Segments),
         ],
         exception_handlers={HTTPException: _no_such_path},
         lifespan=lifespan,
     )
     app.state.stopping = None if mounted else asyncio.Event()
+    app.state.trusted = "any caller" if trust == "all" else ""
     return app
+
+
+async def _audited(node: Node, endpoint: Endpoint, request: Request) -> Response:
+    request.state.caller, outcome = access.NOBODY, "unknown"
+    try:
+        response = await _answer(node, endpoint, request)
+        outcome = str(response.status_code)
+        return response
+    finally:
+        # Strangers change nothing, and must not be able to fill the log.
+        if endpoint.method != "GET" and request.state.caller is not access.NOBODY:
+            access.note(request.state.caller, request, outcome)
+
+
+async def _allowed(
+    node: Node, request: Request, messages: AsyncIterator[Message]
+) -> AsyncIterator[Message]:
+    """Yield a stream as its caller may see it, and only as long as the token is valid."""
+    async for message in messages:
+        yield message._replace(body=(await access.caller_of(node, request)).sees(message.body))
 
 
 async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
     doing = f"{endpoint.method} {request.url.path}"
     try:
+        if endpoint.scopes:
+            request.state.caller = await access.caller_of(node, request)
+            request.state.caller.require(endpoint.scopes)
         check_query(endpoint, request)
         answered = endpoint.handler(node, request)
         if isinstance(answered, AsyncIterator):
@@ -78,9 +115,13 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
             seconds = None if wait_ms is None else wait_ms / 1000
             stopping = request.app.state.stopping or _soon()
             return await streamed(
-                answered, doing, stopping, seconds, exact=bodies.is_exact(request, "accept")
+                _allowed(node, request, answered),
+                doing,
+                stopping,
+                seconds,
+                exact=bodies.is_exact(request, "accept"),
             )
-        answer = await answered
+        answer = request.state.caller.sees(await answered)
         if isinstance(answer, Response):
             return answer
         status = 503 if isinstance(answer, bodies.Health) and not answer.ok else 200
@@ -96,7 +137,7 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
     except ClientDisconnect:
         return Response(status_code=400)  # It reaches no client.
     except Exception as error:
-        return answer_for(error, doing)
+        return answer_for(request.state.caller.hears(error), doing)
 
 
 def _soon() -> asyncio.Event:

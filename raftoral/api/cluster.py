@@ -159,6 +159,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/definitions",
+        "operate",
         "Deploy every workflow of a `.rwf` text.",
         _deploy,
         bodies.Definitions,
@@ -167,6 +168,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/definitions/amend",
+        "operate",
         "Put other code under a deployed version; compare it with the histories of its runs before.",
         _amend,
         bodies.Definitions,
@@ -175,6 +177,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/definitions/all",
+        "operate",
         "Deploy several workflows, all or none.",
         _deploy_all,
         bodies.Definitions,
@@ -183,17 +186,24 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/definitions/missing",
+        "operate",
         "Ask all nodes whether they could run workflows that are not deployed yet.",
         _missing,
         bodies.Missing,
         bodies.MissingRequest,
     ),
     Endpoint(
-        "GET", "/v1/definitions", "List the deployed versions.", _definitions, bodies.Definitions
+        "GET",
+        "/v1/definitions",
+        "read",
+        "List the deployed versions.",
+        _definitions,
+        bodies.Definitions,
     ),
     Endpoint(
         "GET",
         "/v1/definitions/{name}/{version}",
+        "read",
         "Show a version with its source; `newest` is the one that new runs take.",
         _definition,
         bodies.StoredDefinition,
@@ -201,6 +211,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/definitions/{name}/{version}",
+        "operate",
         "Activate, retire or remove a version.",
         _set_version,
         bodies.Accepted,
@@ -209,14 +220,16 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/status",
+        "read",
         "Show the state of the cluster, as this node knows it.",
         _status,
         ClusterView,
     ),
-    Endpoint("GET", "/v1/nodes", "List the nodes of the cluster.", _nodes, bodies.Nodes),
+    Endpoint("GET", "/v1/nodes", "read", "List the nodes of the cluster.", _nodes, bodies.Nodes),
     Endpoint(
         "POST",
         "/v1/nodes/{node}/remove",
+        "admin",
         "Remove a node, by number or name, for ever. The list of nodes shows the progress.",
         _remove_node,
         bodies.Accepted,
@@ -225,6 +238,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/queues",
+        "read",
         "List the queues, by name, with how many calls run and wait.",
         _queues,
         bodies.Queues,
@@ -232,6 +246,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "PUT",
         "/v1/queues/{queue}",
+        "operate",
         "Set the limits of a queue, at once and on all nodes.",
         _put_queue,
         bodies.Accepted,
@@ -240,6 +255,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/upgrade/finish",
+        "admin",
         "Enable what the newest release brought, once all nodes run it. No node can go back after that.",
         _finish_upgrade,
         bodies.Accepted,
@@ -248,6 +264,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/backup",
+        "admin values",
         "Back up the whole cluster as it is now. The file has all secrets of the runs.",
         _backup,
         bytes,
@@ -256,12 +273,15 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/livez",
+        "",
         "Check whether the process runs, also while it waits.",
         _live,
         bodies.Accepted,
     ),
     *(
-        Endpoint("GET", path, "Check whether this node can serve requests.", _health, bodies.Health)
+        Endpoint(
+            "GET", path, "", "Check whether this node can serve requests.", _health, bodies.Health
+        )
         for path in ("/readyz", "/healthz")
     ),
 )

@@ -6,23 +6,27 @@ stops. Owns no request: that is uvicorn's part, of which this is one protocol.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import socket
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from raftoral.api.failures import refusal
+from raftoral.api.access import PEER, Peer
 from raftoral.convert import to_json
+from raftoral.errors import UsageError
 from raftoral.forks import close_in_forks
+from raftoral.security.tls import TlsFiles, Watched, https_context
+from raftoral.transport.addresses import is_loopback
 from raftoral.transport.users import stranger
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable
+    from ssl import SSLContext
 
-    from starlette.responses import Response
 
 REQUEST_SECONDS: Final = 20.0
 """A request must have arrived with its whole body so long after its connection, or its first byte."""
@@ -34,35 +38,40 @@ log = logging.getLogger("raftoral.api")
 class Door:
     """Decides which connections one server takes; counts those that it refuses."""
 
-    def __init__(self, most: int, *, is_open: bool, clock: Callable[[], float] = monotonic) -> None:
-        """Take ``most`` connections at once; ``is_open`` also takes those of other local users."""
+    def __init__(
+        self, most: int, *, trusts_user: bool, clock: Callable[[], float] = monotonic
+    ) -> None:
+        """Take ``most`` connections at once; with ``trusts_user`` this user needs no token on loopback."""
         self._most = most
-        self._is_open = is_open
+        self._trusts_user = trusts_user
+        self.handshakes: set[asyncio.Task[None]] = set()
         self._clock = clock
         self._refused = 0
         self._say_at = clock()
 
     def is_full(self, there: int) -> bytes | None:
         """Return what to answer if the ``there``-th connection is one too many, else None."""
-        if there <= self._most:
+        if there + len(self.handshakes) <= self._most:
             return None
         why = f"this node has {self._most} HTTP connections, and takes no more; try again later"
-        self._note(why)
+        self.note(why)
         body = to_json({"error": {"code": "unavailable", "message": why}})
         return (
             b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n"
             b"connection: close\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body)
         )
 
-    def stranger(self, transport: asyncio.BaseTransport) -> Response | None:
-        """Return the answer to all requests of another user of this machine, else None."""
-        why = None if self._is_open else stranger(transport.get_extra_info("socket"))
-        if why is None:
-            return None
-        self._note(why)
-        return refusal(403, "forbidden_user", why)
+    def peer(self, transport: asyncio.BaseTransport) -> Peer:
+        """Return what a connection says of its client."""
+        sock, address = transport.get_extra_info("socket"), transport.get_extra_info("peername")
+        if sock.family == socket.AF_UNIX:
+            return Peer("the owner of the Unix socket")
+        is_own = (
+            self._trusts_user and address and is_loopback(address[0]) and stranger(sock) is None
+        )
+        return Peer("the user of the node" if is_own else "", transport.get_extra_info("peercert"))
 
-    def _note(self, why: str) -> None:
+    def note(self, why: str) -> None:
         """Log a refusal, but only one a minute: a flood must not fill the disk."""
         self._refused += 1
         now = self._clock()
@@ -87,8 +96,7 @@ class Protocol(H11Protocol):
             transport.write(answer)
             transport.close()  # At once: what it holds is what is scarce.
             return
-        if (refused := self._door.stranger(transport)) is not None:
-            self.app = refused
+        self.app_state = {PEER: self._door.peer(transport)}
         self._watch()
 
     def data_received(self, data: bytes) -> None:
@@ -112,3 +120,62 @@ class Protocol(H11Protocol):
         if self._late is not None:
             self._late.cancel()
             self._late = None
+
+
+class Https:
+    """The certificate of a server; new files are used from the next connection on. `UsageError` for bad files."""
+
+    def __init__(self, files: TlsFiles) -> None:
+        self._files = files
+        self._watched = Watched(files.ca, files.cert, files.key)
+        self._context = https_context(files)
+
+    def context(self) -> SSLContext:
+        """Return the context for a new connection."""
+        try:
+            if self._watched.changed():
+                self._context = https_context(self._files)
+        except UsageError as error:
+            log.warning("the API goes on with its old certificate: %s", error)
+        return self._context
+
+
+class Handshake(asyncio.Protocol):
+    """A connection until TLS is agreed. asyncio's own TLS server would not count it, so silent ones had no bound."""
+
+    def __init__(self, https: Https, door: Door, **given: Any) -> None:
+        self._https, self._door, self._http = https, door, Protocol(door, **given)
+        self._early = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin the handshake, if there is room."""
+        plain = cast("asyncio.Transport", transport)
+        if self._door.is_full(len(self._http.connections) + 1):
+            plain.abort()
+            return
+        plain.pause_reading()
+        task = asyncio.create_task(self._secure(plain))
+        self._door.handshakes.add(task)
+        task.add_done_callback(self._door.handshakes.discard)
+
+    def data_received(self, data: bytes) -> None:
+        """Keep a request that comes together with the end of the handshake."""
+        self._early += data
+
+    async def _secure(self, plain: asyncio.Transport) -> None:
+        try:
+            secured = await self._http.loop.start_tls(
+                plain,
+                self,
+                self._https.context(),
+                server_side=True,
+                ssl_handshake_timeout=REQUEST_SECONDS,
+            )
+        except OSError as error:
+            self._door.note(f"TLS fails: {error}")
+            return
+        if secured is not None and not plain.is_closing():
+            secured.set_protocol(self._http)
+            self._http.connection_made(secured)
+            if self._early and not secured.is_closing():
+                self._http.data_received(self._early)

@@ -42,16 +42,20 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
         await super()._serve()
         if not self.config.http:
             return ""
+        from raftoral.api.connections import Https
         from raftoral.api.server import listener_at, serve
 
-        insecure = self.config.insecure
+        config = self.config
+        files = config.https_files
+        https = Https(files) if files else None
+        trust = "user" if config.dev and config.trust == "none" else config.trust
         # Bound before the node starts, so that a taken port is reported before anything is written.
         # Served from the beginning, so that a node that has to wait can say for what.
-        sock = listener_at(self.config.http, insecure=insecure)
+        sock = listener_at(self.config.http, insecure=config.insecure or config.https)
         host, _, _ = self.config.http.rpartition(":")
         self._serving = AsyncExitStack()
         self.url = await self._serving.enter_async_context(
-            serve(self._here, host, sock=sock, insecure=insecure)
+            serve(self._here, host, sock=sock, trust=trust, origins=config.origins, https=https)
         )
         return "" if self.url.startswith(UNIX) else f"{host}:{self.url.rpartition(':')[2]}"
 
@@ -61,16 +65,14 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
             await serving.aclose()
         await super()._unserve()
 
-    def asgi(self, *, open_to_all: bool = False) -> Starlette:
+    def asgi(self) -> Starlette:
         """Return the HTTP API as an ASGI application: ``app.mount("/raftoral", node.asgi())``.
 
-        It has no authentication, so it only serves this user of this machine. With ``open_to_all`` it
-        serves everyone who reaches it: check in your application who asks. The node has to be started too,
-        for example by `lifespan`.
+        Each caller needs a token, whatever ``trust`` says. The node has to be started too, for example by `lifespan`.
         """
         from raftoral.api.app import application
 
-        return application(self, None if open_to_all else "127.0.0.1", mounted=True)
+        return application(self, mounted=True, origins=self.config.origins)
 
     @asynccontextmanager
     async def lifespan(self, _app: object = None) -> AsyncIterator[None]:
@@ -195,4 +197,5 @@ class BlockingNode(BlockingCalls):
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     leave = blocking(Node.leave)
+    check_certificate = blocking(Node.check_certificate)
     failed = blocking(Node.failed)

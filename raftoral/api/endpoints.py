@@ -31,11 +31,12 @@ _SLASH: Final = "\x01"
 class Endpoint:
     """One path and method: its handler, and what goes in and out (for the OpenAPI page).
 
-    A ``stream`` has one ``answer`` after the other.
+    A caller needs all ``scopes``; without any, the path is open. A ``stream`` has one ``answer`` after the other.
     """
 
     method: str
     path: str
+    scopes: str
     summary: str
     handler: Handler
     answer: type

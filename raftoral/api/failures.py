@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.api")
 
 _STATUS: Final[tuple[tuple[type[errors.RaftoralError], int], ...]] = (
+    (errors.Unauthenticated, 401),
+    (errors.Forbidden, 403),
     (errors.UnknownDefinition, 404),
     (errors.UnknownRun, 404),
     (errors.UnknownQuery, 404),
@@ -60,6 +62,8 @@ def refusal(
     body = to_json({"error": {"code": code, "message": message, **more}})
     if status == 503:
         headers = {"retry-after": "1"}
+    if status == 401:
+        headers = {"www-authenticate": "Bearer"}
     return Response(body, status, headers, "application/json")
 
 

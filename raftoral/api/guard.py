@@ -14,7 +14,6 @@ from starlette.datastructures import Headers
 from raftoral.api.failures import refusal
 from raftoral.codec import MEDIA_TYPE
 from raftoral.transport.addresses import ip_of, is_loopback
-from raftoral.transport.users import stranger_at
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
@@ -33,16 +32,12 @@ def host_of(header: str) -> str:
 class Guard:
     """Refuses requests that name another host, or carry a body that is not JSON or too large.
 
-    ``mounted``: the application's own server took the connection, and did not ask who is there, so this
-    does. With ``bound_to`` None the application itself decides who may ask, under which name.
+    With ``bound_to`` None any name will do: no caller is trusted, so a page gains nothing by one.
     """
 
-    def __init__(
-        self, app: ASGIApp, bound_to: str | None = "127.0.0.1", *, mounted: bool = False
-    ) -> None:
+    def __init__(self, app: ASGIApp, bound_to: str | None = "127.0.0.1") -> None:
         self._app = app
         self._is_open = bound_to is None
-        self._mounted = mounted
         self._bound_to = bound_to = (bound_to or "").lower()
         # Bound to every interface, the node has addresses that it does not know. A page can bring a
         # name that points here, but no address of its own, so any address may stand in Host.
@@ -55,35 +50,16 @@ class Guard:
             await self._app(scope, receive, send)
             return
         headers = Headers(scope=scope)
-        refused = (
-            self._refused_client(scope)
-            or self._refused_host(headers)
-            or self._refused_body(scope["method"], headers)
-        )
+        refused = self._refused_host(headers) or self._refused_body(scope["method"], headers)
         if refused is None:
             await self._app(scope, receive, send)
         else:
             await refusal(*refused)(scope, receive, send)
 
-    def _refused_client(self, scope: Scope) -> tuple[int, str, str] | None:
-        if self._is_open or not self._mounted:
-            return None
-        client, server = scope.get("client"), scope.get("server")
-        if client is None or server is None or not is_loopback(client[0]):
-            why: str | None = "this API has no authentication, so it only serves this machine"
-        else:
-            why = stranger_at(client, server)
-        if why is None:
-            return None
-        return (
-            403,
-            "forbidden_user",
-            f"{why}. If your application checks who asks, mount `node.asgi(open_to_all=True)`",
-        )
-
     def _refused_host(self, headers: Headers) -> tuple[int, str, str] | None:
         host = host_of(headers.get("host", ""))
-        if self._is_open or is_loopback(host) or host.lower() == self._bound_to:
+        has_token = headers.get("authorization", "").lower().startswith("bearer ")
+        if self._is_open or has_token or is_loopback(host) or host.lower() == self._bound_to:
             return None
         if self._any_address and ip_of(host) is not None:
             return None

@@ -38,7 +38,10 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
         "openapi": "3.1.0",
         "info": {"title": "Raftoral", "version": version("raftoral")},
         "paths": paths,
-        "components": {"schemas": components},
+        "components": {
+            "schemas": components,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
     }
 
 
@@ -68,6 +71,7 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
     operation: dict[str, Any] = {
         "summary": endpoint.summary,
         "operationId": endpoint.handler.__name__.strip("_"),
+        "security": [{"token": endpoint.scopes.split()}] if endpoint.scopes else [],
         "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
         "responses": {
             "200": _answer(endpoint, schemas[endpoint.answer]),

@@ -61,6 +61,7 @@ async def _start(node: Node, request: Request) -> object:
         key=body.key,
         priority=body.priority,
     )
+    request.state.about = run.id
     if body.wait_ms > 0:
         return await node.wait(run.id, longest_s(request, body.wait_ms))
     return await node.show(run.id, local=True)  # it was there a moment ago
@@ -108,6 +109,8 @@ async def _list(node: Node, request: Request) -> object:
         raise InvalidInput(
             "attributes must be a JSON object that maps the path of a cell to its value"
         )
+    if attributes:
+        request.state.caller.require("values")
     runs = list(
         await node.list(
             choice("status", query.get("status"), STATUSES),
@@ -272,6 +275,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs",
+        "act",
         "Start a run. `policy` says what happens if a run with this id exists.",
         _start,
         RunView,
@@ -280,6 +284,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/runs",
+        "read",
         "List runs, newest first. after=ID returns the page that follows this run. attributes is a "
         "JSON object that maps the path of a searchable cell to its value.",
         _list,
@@ -298,6 +303,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/runs/{id}",
+        "read",
         "Show a run. With wait_ms the answer comes when the run has ended (or_parked=1: or is parked), or "
         "after that time. local=1 reads this node's own copy, which may be old.",
         _show,
@@ -307,6 +313,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/runs/{id}/watch",
+        "read",
         "Stream the state of a run (event `run`), now and after each change, until the run has ended.",
         _watch,
         RunView,
@@ -316,6 +323,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/runs/{id}/history",
+        "read",
         "Return the history of a run. local=1 reads this node's own copy, which may be old. "
         "generation selects an earlier one, if the run was started again or retried.",
         _history,
@@ -325,6 +333,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/runs/{id}/events",
+        "read",
         "Stream the history of a run (event `step`) until the run has ended. "
         "Last-Event-ID, or generation and position, say where to begin.",
         _follow,
@@ -335,6 +344,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "GET",
         "/v1/runs/{id}/queries/{name}",
+        "read values",
         "Run a query on the state of a run. consistent=1 includes every change before the request.",
         _query,
         bodies.QueryResult,
@@ -343,6 +353,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/signals/{name}",
+        "act",
         "Send a signal to a run. A signal that is sent again with the same id is ignored.",
         _signal,
         bodies.Accepted,
@@ -351,6 +362,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/updates/{name}",
+        "act",
         "Send an update to a run and wait for its answer. The run handles the same id once.",
         _update,
         bodies.UpdateResult,
@@ -359,6 +371,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/cancel",
+        "operate",
         "Cancel a run: its workflow stops, and may clean up first.",
         _cancel,
         bodies.Accepted,
@@ -367,6 +380,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/terminate",
+        "operate",
         "Terminate a run at once, without cleaning up.",
         _terminate,
         bodies.Accepted,
@@ -375,6 +389,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/skip",
+        "operate",
         "Let a compensation be that will never succeed; the run goes on as if it were done.",
         _skip,
         bodies.Accepted,
@@ -383,6 +398,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/pause",
+        "operate",
         "Pause a run: it starts no new steps.",
         _pause,
         bodies.Accepted,
@@ -391,6 +407,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/migrate",
+        "operate",
         "Let a live run go on with another version, if that repeats its history.",
         _migrate,
         bodies.Accepted,
@@ -399,6 +416,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/resume",
+        "act",
         "Resume a paused run.",
         _resume,
         bodies.Accepted,
@@ -407,6 +425,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/retry",
+        "act",
         "Retry a run that did not complete, from the step that failed.",
         _retry,
         bodies.RetryResult,
@@ -415,6 +434,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/runs/{id}/fork",
+        "operate",
         "Start a new run that begins with the first events of this one.",
         _fork,
         RunView,
@@ -423,6 +443,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/callbacks/complete",
+        "act",
         "Complete the callback with this token.",
         _complete,
         bodies.Accepted,
@@ -431,6 +452,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/callbacks/fail",
+        "act",
         "Let the callback with this token fail.",
         _fail,
         bodies.Accepted,
@@ -439,6 +461,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/callbacks/beat",
+        "act",
         "Send a heartbeat for the callback with this token.",
         _beat,
         bodies.Accepted,

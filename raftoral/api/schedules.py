@@ -83,16 +83,18 @@ ENDPOINTS: Final = (
     Endpoint(
         "PUT",
         "/v1/schedules/{id}",
+        "operate",
         "Create or replace a schedule.",
         _put,
         ScheduleView,
         bodies.PutScheduleRequest,
     ),
-    Endpoint("GET", "/v1/schedules/{id}", "Show a schedule.", _show, ScheduleView),
-    Endpoint("GET", "/v1/schedules", "List the schedules, by id.", _list, bodies.Schedules),
+    Endpoint("GET", "/v1/schedules/{id}", "read", "Show a schedule.", _show, ScheduleView),
+    Endpoint("GET", "/v1/schedules", "read", "List the schedules, by id.", _list, bodies.Schedules),
     Endpoint(
         "DELETE",
         "/v1/schedules/{id}",
+        "operate",
         "Delete a schedule, if it still has this revision. Its runs continue.",
         _drop,
         bodies.Accepted,
@@ -101,6 +103,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/schedules/{id}/pause",
+        "operate",
         "Pause a schedule: it starts no runs.",
         _pause,
         bodies.Accepted,
@@ -109,6 +112,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/schedules/{id}/resume",
+        "operate",
         "Resume a paused schedule, from now on.",
         _resume,
         bodies.Accepted,
@@ -117,6 +121,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/schedules/{id}/trigger",
+        "operate",
         "Start a run of a schedule now. The same `at` starts one run only.",
         _trigger,
         bodies.StartedRuns,
@@ -125,6 +130,7 @@ ENDPOINTS: Final = (
     Endpoint(
         "POST",
         "/v1/schedules/{id}/backfill",
+        "operate",
         "Start the runs that a schedule has from start to end, at most 1,000.",
         _backfill,
         bodies.StartedRuns,

@@ -1,7 +1,7 @@
 """Serves the HTTP application on the event loop of its caller, until that leaves the context.
 
-Owns the listening socket. Unless the caller allows more, it binds to loopback only and serves one user of
-the machine, because the API has no authentication. Never touches signals: the process belongs to the
+Owns the listening socket. Unless the caller allows more, it binds to loopback only, because without TLS
+tokens and values would travel in the clear. Never touches signals: the process belongs to the
 application.
 """
 
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, cast
 import uvicorn
 
 from raftoral.api.app import application
-from raftoral.api.connections import Door, Protocol
+from raftoral.api.connections import Door, Handshake, Https, Protocol
 from raftoral.errors import Unavailable, UsageError
 from raftoral.forks import close_in_forks
 from raftoral.transport import unix
@@ -30,7 +30,7 @@ from raftoral.transport.ports import holder_of
 from raftoral.transport.unix import UNIX, WAITING_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
     from raftoral.runtime.node import Node
 
@@ -67,8 +67,8 @@ def listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
     """
     if not insecure and not is_loopback(host):
         raise UsageError(
-            f"--http {host}:{port} would open the API to other machines, and it has no "
-            "authentication. Use 127.0.0.1, or add --insecure if you trust everyone on that network"
+            f"--http {host}:{port} would open the API to other machines, and tokens would "
+            "travel in the clear. Add --https, use 127.0.0.1, or add --insecure if you trust everyone on that network"
         )
     try:
         (family, kind, protocol, _, address), *_ = socket.getaddrinfo(
@@ -107,21 +107,28 @@ async def serve(
     *,
     insecure: bool = False,
     sock: socket.socket | None = None,
+    trust: str = "none",
+    origins: Sequence[str] = (),
+    https: Https | None = None,
 ) -> AsyncIterator[str]:
     """Serve ``node`` while the context is open; the value is the URL.
 
-    ``sock`` is a socket that `listener` returned earlier. ``insecure`` allows other machines, and other
-    users of this one. On leaving, no more connections are taken, and requests in flight get
+    ``sock`` is a socket that `listener` returned earlier. ``insecure`` allows other machines. ``trust`` and
+    ``origins`` are those of `Node`. On leaving, no more connections are taken, and requests in flight get
     `STOP_SECONDS` to end. Errors are those of `listener`.
     """
     sock = sock or listener(host, port, insecure=insecure)
-    app = application(node, host)
+    app = application(node, host, trust=trust, origins=origins)
     close_in_forks(sock.fileno())
-    door = Door(connections_max(), is_open=insecure)
+    door = Door(connections_max(), trusts_user=trust == "user")
     config = uvicorn.Config(
         app,
-        http=cast("type[asyncio.Protocol]", partial(Protocol, door)),
+        http=cast(
+            "type[asyncio.Protocol]",
+            partial(Handshake, https, door) if https else partial(Protocol, door),
+        ),
         ws="none",
+        proxy_headers=False,  # The audit log has where a request came from, not what it claims.
         lifespan="off",
         log_config=None,
         access_log=False,
@@ -131,7 +138,7 @@ async def serve(
     )
     server = _Server(config)
     task = asyncio.create_task(server.serve([sock]), name="raftoral-http")
-    url = url_of(sock)
+    url = url_of(sock).replace("http://", "https://" if https else "http://")
     try:
         await server.started_or_failed(task)
         sock.listen(WAITING_MAX)  # The server has set it to what it accepts in one turn.
@@ -140,6 +147,8 @@ async def serve(
         _forget(url)  # First: as soon as nothing listens there, it may be that of another process.
         app.state.stopping.set()
         server.end()
+        for handshake in door.handshakes:
+            handshake.cancel()
         await task
 
 

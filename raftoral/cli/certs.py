@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftoral.cli.options import refuse, split
+from raftoral.cli.options import DEFAULT_URL, Url, client, refuse, split
 
 app = typer.Typer(no_args_is_help=True, help="Make the certificates for `raftoral start --tls`.")
 
@@ -89,3 +89,44 @@ def issue(
         refuse(str(error))
     print(f"node {name}: {own}, valid until {until:%Y-%m-%d}")
     print(f"next, on that node: raftoral start --tls {own}")
+
+
+@app.command("client")
+def client_(
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Whose it is; the audit log shows that.")
+    ],
+    scope: Annotated[
+        str, typer.Option("--scope", help="Some of read,values,act,operate,admin; or all.")
+    ],
+    folder: Dir = Path("certs"),
+    force: Force = False,
+) -> None:
+    """Create a certificate that a client shows instead of a token."""
+    from datetime import UTC, datetime
+
+    from raftoral.security import certificates, tokens
+
+    made = certificates.issue(
+        folder, name, (), datetime.now(UTC), force=force, scopes=tokens.checked_scopes(scope)
+    )
+    print(f"certificate of {name}: {made}; use it with RAFTORAL_CLIENT_TLS={made}")
+
+
+@app.command()
+def revoke(
+    which: Annotated[
+        str, typer.Argument(metavar="FILE|SERIAL", help="The certificate, or its serial number.")
+    ],
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Revoke the certificate of a node or a client, for ever.
+
+    A node that still uses it loses its connections, so give it a new one first.
+    """
+    from raftoral.cli.tokens import report
+    from raftoral.security.certificates import inspect
+
+    serial = which if which.isalnum() and not Path(which).exists() else inspect(which).serial
+    with client(node) as http:
+        report(f"certificate {serial}", http.revoke_certificate(serial))

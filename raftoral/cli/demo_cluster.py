@@ -66,7 +66,7 @@ class NodeProcess:
         command = [
             *(sys.executable, "-m", "raftoral", "start", "--name", self.name),
             *("--data", str(self.folder / "data"), "--app", f"{self.app}:registry"),
-            *("--listen", self.peers, "--http", self.http),
+            *("--listen", self.peers, "--http", self.http, "--trust", "user"),
         ]
         if self.join is not None and self.number == 0:
             command += ["--join", self.join]

@@ -21,9 +21,10 @@ DEFAULT_URL = "http://127.0.0.1:7480"
 def _or_near(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
     """Return the URL that was given, else that of the one node in the current folder, if there is one."""
     source = context.get_parameter_source(param.name or "")
+    from raftoral.transport.unix import nodes_in, socket_of
+
     if source is None or source.name != "DEFAULT":
-        return url
-    from raftoral.transport.unix import nodes_in
+        return f"unix:{socket_of(url)}" if url and ":" not in url and Path(url).is_dir() else url
 
     near = nodes_in(Path())
     return f"unix:{near[0]}" if len(near) == 1 else url
@@ -36,7 +37,7 @@ Url = Annotated[
         metavar="URL",
         envvar="RAFTORAL_NODE",
         callback=_or_near,
-        help="The node to talk to. The one whose data folder is in this folder is found without it.",
+        help="The node to talk to, or its data folder. The one whose data folder is in this folder is found without it.",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of text for people.")]
@@ -105,7 +106,11 @@ def client_of_all(url: str) -> Client:
 
     with client(url) as http:
         others = [each.http for each in http.nodes() if each.alive and each.http and not each.this]
-    return Client([url, *(f"http://{each}" for each in others)], patience=PATIENCE_S)
+    if url.startswith("unix:"):
+        others = []  # They would ask for a token, and perhaps for TLS.
+    return Client(
+        [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=PATIENCE_S
+    )
 
 
 def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:

@@ -60,6 +60,7 @@ _COMMANDS: Final = {
     "schedules": ("schedules.app", "List the schedules, or change them."),
     "queues": ("queues.app", "List the queues, or change their limits."),
     "nodes": ("nodes.app", "List the nodes of the cluster, or remove one."),
+    "tokens": ("tokens.app", "List the tokens of the API, make one, or revoke one."),
     "certs": ("certs.app", "Make the certificates for `raftoral start --tls`."),
     "upgrade": ("cluster.upgrade", "Show the release of each node, or finish an upgrade."),
     "backup": ("backup.backup", "Back up the whole cluster into a new file, while it goes on."),

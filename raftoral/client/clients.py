@@ -5,6 +5,7 @@ The methods are those of `raftoral.runtime.facade`; this only says where they ar
 
 from __future__ import annotations
 
+import os
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
         Iterator,
         Sequence,
     )
+    from pathlib import Path
     from types import TracebackType
     from typing import Self
 
@@ -69,6 +71,9 @@ class AsyncClient(_Remote):
 
     - ``url``: a node's HTTP API, ``unix:PATH`` for one on this machine, or a list of nodes of one cluster:
       the client asks the next one if a node does not answer or cannot serve.
+    - ``token``: from `raftoral tokens create`; by default ``RAFTORAL_TOKEN``. A Unix socket needs none.
+    - ``tls``: a folder with the ``ca.crt`` to trust, and perhaps a certificate from `raftoral certs client`; by
+      default ``RAFTORAL_CLIENT_TLS``, else the usual public authorities.
     - ``timeout``: the longest time for one answer in seconds, without the time that a run takes.
     - ``patience``: for so many seconds a request is repeated while no node can serve, as during an election or
       a restart. If no node has ever answered, `Unavailable` is raised at once.
@@ -80,10 +85,14 @@ class AsyncClient(_Remote):
         *,
         timeout: float = 10.0,
         patience: float = 5.0,
+        token: str | None = None,
+        tls: str | Path | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
-        nodes = _addresses(url)
-        super().__init__(Connection(nodes, AsyncWire(nodes, transport), timeout, patience))
+        nodes = _secured(_addresses(url), tls)
+        super().__init__(
+            Connection(nodes, AsyncWire(nodes, transport), timeout, patience, _token(token))
+        )
 
     @property
     def url(self) -> str:
@@ -120,11 +129,13 @@ class Client(BlockingCalls):
         *,
         timeout: float = 10.0,
         patience: float = 5.0,
+        token: str | None = None,
+        tls: str | Path | None = None,
         transport: httpx.BaseTransport | None = None,
     ) -> None:
-        nodes = _addresses(url)
+        nodes = _secured(_addresses(url), tls)
         wire = BlockingWire(nodes, transport)
-        self.node = _Remote(Connection(nodes, wire, timeout, patience))
+        self.node = _Remote(Connection(nodes, wire, timeout, patience, _token(token)))
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
         return finished(work)
@@ -179,3 +190,19 @@ def follow_json(client: Client, run_id: str) -> Iterator[dict[str, Any]]:
     """Yield the events of a run in the same form as they come, until the run has ended."""
     for event in each(client.node.http.stream(f"/v1/runs/{segment(run_id)}/events", exact=False)):
         yield event.body
+
+
+def _token(given: str | None) -> str:
+    token = (os.environ.get("RAFTORAL_TOKEN", "") if given is None else given).strip()
+    if not (token.isascii() and token.isprintable()):
+        raise UsageError("the token has characters that no token has; copy it again")
+    return token
+
+
+def _secured(nodes: list[Address], folder: str | Path | None) -> list[Address]:
+    if not (folder := folder or os.environ.get("RAFTORAL_CLIENT_TLS")):
+        return nodes
+    from raftoral.security.tls import client_context
+
+    context = client_context(folder)
+    return [each._replace(tls=context) for each in nodes]

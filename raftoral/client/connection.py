@@ -44,8 +44,9 @@ class Connection:
     """See `raftoral.client.clients.AsyncClient` for the arguments."""
 
     def __init__(
-        self, nodes: Sequence[Address], wire: Wire, timeout: float, patience: float
+        self, nodes: Sequence[Address], wire: Wire, timeout: float, patience: float, token: str = ""
     ) -> None:
+        self._token = token
         self._nodes = nodes
         self._wire = wire
         self._timeout = timeout
@@ -128,6 +129,8 @@ class Connection:
         headers = {"accept": MEDIA_TYPE} if exact else {}
         if body is not None:
             headers["content-type"] = MEDIA_TYPE
+        if self._token and node.path is None:
+            headers["authorization"] = f"Bearer {self._token}"
         if last_id:
             headers["last-event-id"] = last_id
         known = {name: value for name, value in (query or {}).items() if value is not None}
@@ -261,6 +264,10 @@ class _Tries:
 
 def _problem(node: Address, error: httpx.TransportError) -> Unavailable:
     match error:
+        case httpx.ConnectError() if "SSL" in str(error):
+            return NotThere(
+                f"TLS to {node.url} fails: {error}. RAFTORAL_CLIENT_TLS names the folder with ca.crt"
+            )
         case httpx.ConnectError():
             return NotThere(
                 f"no node answers at {node.url}. Start one with `raftoral dev`, or name another "

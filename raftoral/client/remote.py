@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral.client.connection import segment
 from raftoral.convert import from_plain, to_json
-from raftoral.errors import UnknownSchedule
+from raftoral.errors import Forbidden, UnknownSchedule
 from raftoral.replay.effects.base import as_span
 from raftoral.runtime.views import (
     ClusterView,
@@ -28,6 +28,7 @@ from raftoral.runtime.views import (
     QueueView,
     RunView,
     ScheduleView,
+    TokenView,
 )
 from raftoral.values import format_span, span_of
 
@@ -76,6 +77,7 @@ class Services:
         self.forking = Forking(http)
         self.schedules = Schedules(http)
         self.definitions = Deploying(http)
+        self.access = Access(http)
         self.queues = Queues(http)
         self.versions = Versions(http)
         self.removal = Removal(http)
@@ -210,7 +212,7 @@ class Histories(_Service):
         async with aclosing(self._http.stream(f"{_run(run_id)}/events", query)) as events:
             async for event in events:
                 generation, position = event.body["generation"], event.body["position"]
-                data = base64.b64decode(event.body["bytes"])
+                data = _stored(event.body["bytes"])
                 yield Steps(generation, position, [data], [event.body["at"]], complete=False)
         yield Steps(generation, position + 1, [], [], complete=True)
 
@@ -375,6 +377,22 @@ class Queues(_Service):
         await self._http.send("PUT", f"/v1/queues/{segment(queue.name)}", body)
 
 
+class Access(_Service):
+    async def add(self, digest: str, name: str, scopes: list[str], lifetime_ms: int) -> TokenView:
+        body = {"digest": digest, "name": name, "scopes": scopes, "expires": f"{lifetime_ms}ms"}
+        return _view(await self._http.send("POST", "/v1/tokens", body), TokenView)
+
+    async def all(self) -> list[TokenView]:
+        return _views(await self._http.get("/v1/tokens"), "tokens", TokenView)
+
+    async def check(self, digest: str) -> TokenView:
+        return _view(await self._http.get(f"/v1/tokens/valid/{segment(digest)}"), TokenView)
+
+    async def revoke(self, which: str, is_certificate: bool) -> list[int]:
+        path = f"/v1/{'certificates' if is_certificate else 'tokens'}/{segment(which)}"
+        return [*(await self._http.send("DELETE", path))["unconfirmed"]]
+
+
 class Removal(_Service):
     async def ask(self, who: int | str) -> None:
         await self._http.send("POST", f"/v1/nodes/{segment(str(who))}/remove")
@@ -435,9 +453,16 @@ def _moment(millis: int | None) -> str | None:
     return datetime.fromtimestamp(millis / 1000, UTC).isoformat(timespec="milliseconds")
 
 
+def _stored(text: str) -> bytes:
+    """Return the bytes of an event, which a node leaves out for a caller that may see no values."""
+    if not text:
+        raise Forbidden("the events of a history need the scope values")
+    return base64.b64decode(text)
+
+
 def history_of(body: dict[str, Any]) -> HistoryView:
     """Return the JSON of a history as a view, with the canonical bytes of its events."""
-    events = [base64.b64decode(event["bytes"]) for event in body["events"]]
+    events = [_stored(event["bytes"]) for event in body["events"]]
     times = [event["at"] for event in body["events"]]
     ir = base64.b64decode(body["ir"])
     return _view({**body, "events": events, "times": times, "ir": ir}, HistoryView)

@@ -16,6 +16,7 @@ from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
+    from ssl import SSLContext
 
 T = TypeVar("T")
 
@@ -26,11 +27,12 @@ _LIMITS: Final = httpx.Limits(max_connections=None, max_keepalive_connections=20
 
 
 class Address(NamedTuple):
-    """Where a node is: its ``url`` as it was given, the start of all URLs, and the path of its socket."""
+    """Where a node is: its ``url`` as it was given, the start of all URLs, the path of its socket, whom to trust."""
 
     url: str
     base: str
     path: str | None = None
+    tls: SSLContext | None = None
 
 
 def address_of(url: str) -> Address:
@@ -84,7 +86,7 @@ class Wire(Protocol):
 def _options(to: Address) -> dict[str, Any]:
     # No proxies from the environment: a node is near, and often on this machine.
     # Loading certificates takes 20 ms.
-    verify = to.base.startswith("https:")
+    verify = to.tls or to.base.startswith("https:")
     return {"trust_env": False, "verify": verify, "limits": _LIMITS, "uds": to.path}
 
 

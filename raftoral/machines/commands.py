@@ -716,6 +716,26 @@ class Enact(Command):
     version: int
 
 
+@command
+class AddToken(Command):
+    """Store the digest of a token that is valid for ``lifetime`` milliseconds."""
+
+    tag = "addtoken"
+    digest: str
+    name: str
+    scopes: list[str]
+    lifetime: int
+
+
+@command
+class Revoke(Command):
+    """Accept a token or a certificate no more; see `raftoral.machines.access`."""
+
+    tag = "revoke"
+    id: str
+    is_certificate: bool
+
+
 ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
     Signal, SetAside, Update, CompleteCallback, BeatCallback,
@@ -723,7 +743,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
-    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact,
+    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke,
 )  # fmt: skip
 
 decode: Final = Decoder(ALL).decode

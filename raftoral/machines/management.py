@@ -29,7 +29,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST
 from raftoral.ids import MANAGEMENT, SLOTS, GroupId, Index, Millis, NodeId
-from raftoral.machines import commands
+from raftoral.machines import access, commands
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition
@@ -338,6 +338,12 @@ class Management:
                     return _stand(txn, now, new)
                 case commands.Enact(name, version):
                     catalog.enact(txn, name, version, now)
+                    return ["ok"], ()
+                case commands.AddToken() as token:
+                    access.add(txn, now, token)
+                    return ["ok"], ()
+                case commands.Revoke() as revoked:
+                    access.revoke(txn, revoked)
                     return ["ok"], ()
                 case other:
                     return ["refused", "usage", f"group 0 knows no `{other.tag}`"], ()

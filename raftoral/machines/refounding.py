@@ -13,6 +13,7 @@ from raftoral.errors import CorruptionError
 from raftoral.formats import NEWEST
 from raftoral.ids import NodeId
 from raftoral.machines import (
+    access,
     children,
     layout,
     management,
@@ -35,7 +36,8 @@ GAP: Final = 2**20
 
 _NODES: Final = b"n/"
 _GONE: Final = b"x/"
-_KEPT: Final = (*catalog.PREFIXES, _GONE)
+_KEPT: Final = (*catalog.PREFIXES, access.REVOKED, _GONE)
+"""No tokens: some may have been revoked since the state was taken."""
 
 
 def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:

@@ -210,7 +210,9 @@ class Core:
             self.vote = NOBODY
             # The next leader may replace entries before they are stored, so they are not acknowledged any more.
             self.messages_after_sync = [
-                each for each in self.messages_after_sync if each.type is not MessageType.APPEND_RESPONSE
+                each
+                for each in self.messages_after_sync
+                if each.type is not MessageType.APPEND_RESPONSE
             ]
         self.leader = NOBODY
         self.election_elapsed = 0

@@ -228,6 +228,12 @@ class BlockingCalls(ABC):
     queues = blocking(Calls.queues)
     set_queue = blocking(Calls.set_queue)
     finish_upgrade = blocking(Calls.finish_upgrade)
+    create_token = blocking(Calls.create_token)
+    add_token = blocking(Calls.add_token)
+    tokens = blocking(Calls.tokens)
+    check_token = blocking(Calls.check_token)
+    revoke_token = blocking(Calls.revoke_token)
+    revoke_certificate = blocking(Calls.revoke_certificate)
     status = blocking(Calls.status)
     list = blocking(Calls.list)
 

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftoral.errors import UsageError
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
 from raftoral.runtime.settings import LISTEN, STOP_GRACE_S
+from raftoral.security.tls import TlsFiles
 from raftoral.transport.addresses import ip_of, is_loopback, split_address
 from raftoral.values import span_of
-
-if TYPE_CHECKING:
-    from raftoral.security.tls import TlsFiles
 
 LOST_AFTER_MIN: Final = timedelta(seconds=10)
 """A node that restarts, or whose machine is busy, must not be taken for lost."""
@@ -73,6 +72,12 @@ class NodeConfig:
     zone: str = ""
     dev: bool = False
     deploy_key: str | None = None
+    trust: str = "none"
+    origins: tuple[str, ...] = ()
+    https: bool = False
+    https_cert: str = ""
+    https_key: str = ""
+    tls_mode: str = "require"
 
     @property
     def election_timeout_s(self) -> float:
@@ -88,6 +93,13 @@ class NodeConfig:
     def reachable_at(self) -> str:
         """The address that other nodes use."""
         return self.advertise or self.listen
+
+    @property
+    def https_files(self) -> TlsFiles | None:
+        """The certificate of the API, with the authority for its clients; None without TLS."""
+        if self.https_cert:
+            return TlsFiles(self.tls.ca if self.tls else "", self.https_cert, self.https_key)
+        return self.tls if self.https else None
 
     def bound_to(self, address: str) -> NodeConfig:
         """Return the same, with the port of ``address`` in place of port 0: the system has chosen it."""
@@ -121,7 +133,7 @@ class NodeConfig:
                 f"{lost.total_seconds():g}: a node that restarts is not lost"
             )
         if (
-            self.tls is None
+            (self.tls is None or self.tls_mode != "require")
             and not self.insecure
             and not is_loopback(split_address(self.listen)[0])
         ):
@@ -130,7 +142,23 @@ class NodeConfig:
                 "Give the node a certificate by --tls (see `raftoral certs`), listen on 127.0.0.1, "
                 "or say --insecure if the network is trusted"
             )
+        self._check_access()
         return self
+
+    def _check_access(self) -> None:
+        if self.trust not in ("none", "user", "all"):
+            raise UsageError(f"--trust is none, user or all, not {self.trust!r}")
+        if self.tls_mode not in ("accept", "prefer", "require"):
+            raise UsageError(f"--tls-mode is accept, prefer or require, not {self.tls_mode!r}")
+        if bool(self.https_cert) != bool(self.https_key) or (
+            self.https and not (self.tls or self.https_cert)
+        ):
+            raise UsageError("--https needs --tls, or both --https-cert and --https-key")
+        for origin in self.origins:
+            if not re.fullmatch(r"https?://[^/*]+", origin):
+                raise UsageError(
+                    f"an origin is written like https://ops.example.com, not {origin!r}"
+                )
 
     def _check_founding(self, expect: int) -> None:
         if expect < 1 or not self.join:

@@ -26,7 +26,7 @@ from raftoral.formats import OLDEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId
-from raftoral.machines import management
+from raftoral.machines import access, management
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
 from raftoral.registry.loader import Loader
@@ -138,7 +138,7 @@ class Engine:
         """Load the certificates, if there are any: the node is called what its own one says."""
         if config.tls is None:
             return config, None
-        tls = Tls(config.tls, datetime.now(UTC))
+        tls = Tls(config.tls, datetime.now(UTC), config.tls_mode)
         if config.name not in ("", tls.name):
             raise UsageError(
                 f"the certificate {config.tls.cert} is that of {tls.name!r}, not of {config.name!r}; "
@@ -317,6 +317,9 @@ class Engine:
         self._every(MANAGE_EVERY_S, self._manager.tick)
         self._every(EXECUTORS_EVERY_S, self._tick_executors)
         self._every(WARN_EVERY_S, self._log_warnings)
+        if self._tls is not None:
+            self._take_revoked()
+            self._every(SEEK_EVERY_S, partial(_renew, self._tls))
         self._every(GIVE_BACK_EVERY_S, self._parts.give_back)
         self._background.append(asyncio.get_running_loop().create_task(self._seek()))
 
@@ -417,6 +420,7 @@ class Engine:
     def _applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
         if group == MANAGEMENT:
             self.transport.names_changed()
+            self._take_revoked()
             if management.NodeForgotten(self.node) in events:
                 self._look_for_the_end()
             for executor in self.executors.values():
@@ -428,6 +432,10 @@ class Engine:
         told = cast("Sequence[execution.Event]", events)
         self.executors[group].applied(told)
         self.services.applied(group, told)
+
+    def _take_revoked(self) -> None:
+        if self._tls is not None:
+            self._tls.revoked |= access.revoked_certificates(self.host.groups[MANAGEMENT].state)
 
     def _amended(self, kind: str) -> None:
         """Let runs go on with corrected code. Running attempts stay, if the old code is kept for them."""
@@ -442,6 +450,7 @@ class Engine:
         """A snapshot replaced the group's state: begin again from it."""
         if group == MANAGEMENT:
             self.transport.names_changed()
+            self._take_revoked()
             self._look_for_the_end()
             for executor in self.executors.values():
                 executor.amended()  # The snapshot may hold corrections.
@@ -589,6 +598,13 @@ class Engine:
             log.warning("the others will miss this node for a minute, then forget it: %s", error)
         else:
             log.info("this node has no data folder, so it has left the cluster")
+
+
+def _renew(tls: Tls) -> None:
+    try:
+        tls.renew(datetime.now(UTC))
+    except UsageError as error:
+        log.warning("this node goes on with its old certificate: %s", error)
 
 
 def _removed(identity: Identity) -> str:

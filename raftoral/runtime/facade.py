@@ -17,7 +17,8 @@ from raftoral.registry.python import as_input
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.replay.effects.queues import PRIORITY, place_in
 from raftoral.runtime.runs import Run
-from raftoral.runtime.views import SpecView
+from raftoral.runtime.views import SpecView, TokenView
+from raftoral.security.tokens import checked_scopes, digest_of, new_token
 from raftoral.values import millis_of, millis_since_epoch
 
 if TYPE_CHECKING:
@@ -628,7 +629,51 @@ class ClusterCalls(Asking):
         return self._each(lambda engine: engine.services.backups.stream())
 
 
-class Calls(RunCalls, ScheduleCalls, ClusterCalls):
+class AccessCalls(Asking):
+    """The methods of `Node` for tokens and certificates."""
+
+    async def create_token(
+        self, scopes: str | Sequence[str], *, name: str = "", expires: Span = "90d"
+    ) -> str:
+        """Make a token for the API and return it. The cluster keeps only its digest.
+
+        ``scopes`` are some of read, values, act, operate and admin, or ``all``. ``name`` is for the audit log.
+        """
+        token = new_token()
+        await self.add_token(digest_of(token), scopes, name=name, expires=expires)
+        return token
+
+    async def add_token(
+        self, digest: str, scopes: str | Sequence[str], *, name: str = "", expires: Span = "90d"
+    ) -> TokenView:
+        """Accept a long random text of your own as a token, by its SHA-256. You can repeat the call."""
+        checked, lifetime = checked_scopes(scopes), millis_of(as_span(expires))
+        return await self._ask(
+            lambda engine: engine.services.access.add(digest, name, checked, lifetime)
+        )
+
+    async def tokens(self) -> list[TokenView]:
+        """Return all tokens without their secrets, the oldest first."""
+        return await self._ask(lambda engine: engine.services.access.all())
+
+    async def check_token(self, digest: str) -> TokenView:
+        """Return the token with this SHA-256; `Unauthenticated` unless it is valid."""
+        return await self._ask(lambda engine: engine.services.access.check(digest))
+
+    async def revoke_token(self, id: str) -> list[int]:
+        """Revoke a token, by its id or by itself. Return the nodes that have not confirmed it yet.
+
+        Those may accept it for up to five minutes. You can repeat the call.
+        """
+        which = digest_of(id)[:12] if id.startswith("rft_") else id
+        return await self._ask(lambda engine: engine.services.access.revoke(which, False))
+
+    async def revoke_certificate(self, serial: str) -> list[int]:
+        """Revoke the certificate of a node or a client, by its serial number in hexadecimal; see `revoke_token`."""
+        return await self._ask(lambda engine: engine.services.access.revoke(serial, True))
+
+
+class Calls(RunCalls, ScheduleCalls, ClusterCalls, AccessCalls):
     """All that a node can be asked, by its own application or by a client."""
 
 

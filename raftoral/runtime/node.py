@@ -54,12 +54,16 @@ class Node(Calls):
     - ``listen``: the address for other nodes; ``advertise`` if they must use a different one.
     - ``http``: where the HTTP API listens, for `raftoral` commands and clients, such as ``127.0.0.1:7480``,
       or ``unix:PATH`` for a Unix socket. None: there is no HTTP API.
+    - ``trust``: who needs no token there: ``none``; this ``user`` on loopback, as with ``dev``; or ``all``, behind a
+      proxy that checks who asks. ``origins`` are the web pages that may call the API.
+    - ``https``: serve it by TLS, with the certificate of ``tls``, or with ``https_cert`` and ``https_key``.
     - ``join``: the addresses of the nodes, or a DNS name that stands for all of them; the same for every
       node. Empty for the first node, if it founds the cluster alone.
     - ``expect``: how many nodes found a cluster together, if those of ``join`` have none yet.
     - ``groups``: the number of execution groups; only for a new cluster.
     - ``tls``: the folder that `raftoral certs issue` made for this node, or `TlsFiles`. Without it
       nodes use no encryption, and addresses beyond this machine need ``insecure=True``.
+    - ``tls_mode``: ``accept``, ``prefer`` and ``require`` take a running cluster to TLS, in this order.
     - ``remove_lost_after``: after so many seconds without contact, other nodes remove this one, if
       they can replace it in all its groups. None: never.
     - ``stop_grace``: how many seconds activities that are under way have to end when the node stops.
@@ -95,6 +99,12 @@ class Node(Calls):
         zone: str = "",
         dev: bool = False,
         deploy_key: str | Path | None = None,
+        trust: str = "none",
+        origins: Sequence[str] = (),
+        https: bool = False,
+        https_cert: str | Path = "",
+        https_key: str | Path = "",
+        tls_mode: str = "require",
         config: NodeConfig | None = None,
     ) -> None:
         self.registry = registry if registry is not None else Registry()
@@ -117,6 +127,12 @@ class Node(Calls):
             id_retention=as_span(id_retention),
             zone=zone,
             dev=dev,
+            trust=trust,
+            origins=(origins,) if isinstance(origins, str) else tuple(origins),
+            https=https or bool(https_cert),
+            https_cert=str(https_cert),
+            https_key=str(https_key),
+            tls_mode=tls_mode,
             deploy_key=None if deploy_key is None else str(deploy_key),
         )
         self.config.checked()
@@ -241,6 +257,10 @@ class Node(Calls):
         # Here and not in a thread of a pool: there is none any more when the interpreter ends.
         thread.join()
         loop.close()
+
+    async def check_certificate(self, serial: str) -> None:
+        """Raise `Unauthenticated` if a certificate is revoked; for the node's own server."""
+        await self._ask(lambda engine: engine.services.access.check_certificate(serial))
 
     async def failed(self) -> BaseException:
         """Wait until the node fails, and return the error, for example a `StorageFailed`.

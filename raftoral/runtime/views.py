@@ -345,3 +345,15 @@ class ClusterView:
     plan: str = ""
     format: int = 1
     upgrade: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TokenView:
+    """A token without its secret. ``state`` is valid, expired or revoked; times are milliseconds since 1970."""
+
+    id: str
+    name: str
+    scopes: list[str]
+    created_at: int
+    expires_at: int
+    state: str

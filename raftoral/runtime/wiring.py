@@ -15,6 +15,7 @@ from raftoral.runtime.background.drafts import Drafts
 from raftoral.runtime.background.firing import Firing
 from raftoral.runtime.background.outbox import Outboxes
 from raftoral.runtime.background.tending import Tending
+from raftoral.runtime.services.access import Access
 from raftoral.runtime.services.backups import Backups
 from raftoral.runtime.services.conditions import Conditions
 from raftoral.runtime.services.deploying import Deploying
@@ -82,6 +83,7 @@ class Services:
         self.histories = Histories(self.routing, self.subscriptions, self.lookup, self.definitions)
         self.queries = Queries(self.routing, self.lookup, self.definitions, loader, watchdog)
         self.releases = Releases(self.routing, host)
+        self.access = Access(self.routing, lambda: host.stamp_now(MANAGEMENT))
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
@@ -132,6 +134,7 @@ class Services:
     def tick(self) -> None:
         """Do what has to be done from time to time."""
         self.releases.tick()
+        self.access.tick()
         self.subscriptions.tick()
         self.backups.tick()
         self._resets.tick()
@@ -144,6 +147,7 @@ class Services:
     def close(self) -> None:
         """Answer all waiting callers, for the last time."""
         self.releases.close()
+        self.access.close()
         self._resets.close()
         self.conditions.close()
         self.comparing.close()

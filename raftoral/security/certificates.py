@@ -38,10 +38,11 @@ ALWAYS: Final = ("localhost", "127.0.0.1", "::1")
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What a certificate says: its node (None if it names no single one) and its last moment."""
+    """What a certificate says: its node (None if it names no single one), its last moment, its number."""
 
     node: str | None
     until: datetime
+    serial: str
 
 
 def create_authority(
@@ -78,10 +79,17 @@ def create_authority(
 
 
 def issue(
-    folder: Path, node: str, hosts: Sequence[str], now: datetime, *, force: bool = False
+    folder: Path,
+    node: str,
+    hosts: Sequence[str],
+    now: datetime,
+    *,
+    force: bool = False,
+    scopes: Sequence[str] = (),
 ) -> Path:
     """Make a key and a certificate for the node called ``node``; return the folder they are in.
 
+    With ``scopes`` it is for a client of the API instead, and no node takes it from a peer.
     ``hosts`` are the names and addresses that others join it by, next to those of `ALWAYS`. Raises
     `UsageError` for a name or host that cannot be, without an authority in ``folder``, and if
     the node has a certificate already and ``force`` is not set.
@@ -96,9 +104,15 @@ def issue(
     identifier = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     until = min(now + NODE_LIFETIME, authority.not_valid_after_utc)
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    if scopes:
+        usages, alternatives = (
+            usages[1:],
+            [x509.UniformResourceIdentifier(f"raftoral://client/{node}")],
+        )
+    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, each) for each in scopes]
     certificate = (
         _begun(
-            x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)]),
+            x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, node)]),
             authority.subject,
             key.public_key(),
             now,
@@ -125,7 +139,7 @@ def inspect(path: str | Path) -> Seen:
     with suppress(x509.ExtensionNotFound):
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         names = found.value.get_values_for_type(x509.DNSName)
-    return Seen(node_of(names), certificate.not_valid_after_utc)
+    return Seen(node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}")
 
 
 # ------------------------------------------------------------------ certificates

@@ -21,7 +21,7 @@ from raftoral.errors import NotTrusted, UsageError
 from raftoral.security.names import dns_name, node_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
     from datetime import datetime
 
 RECORD_BYTES: Final = 16 * 1024
@@ -43,11 +43,74 @@ class TlsFiles:
         return cls(str(path / "ca.crt"), str(path / "node.crt"), str(path / "node.key"))
 
 
+class Watched:
+    """Some files that may be replaced while the process runs."""
+
+    def __init__(self, *paths: str) -> None:
+        self._paths = [Path(each) for each in paths if each]
+        self._seen: object = None
+        self.changed()
+
+    def changed(self) -> bool:
+        """Return whether one was written since the last call."""
+        before = self._seen
+        with suppress(OSError):  # It is being replaced; the next call sees the new one.
+            self._seen = [
+                (each.st_mtime_ns, each.st_ino, each.st_size)
+                for each in map(Path.stat, self._paths)
+            ]
+        return self._seen != before
+
+
+def serial_of(certificate: dict[str, Any]) -> str:
+    """Return the serial number of a certificate as `ssl` describes it, in hexadecimal digits."""
+    return f"{int(certificate['serialNumber'], 16):x}"
+
+
+def https_context(files: TlsFiles) -> ssl.SSLContext:
+    """Return the context of an HTTP server. A client may show a certificate, if ``files`` has an authority."""
+    context = _context(ssl.PROTOCOL_TLS_SERVER, files)
+    context.verify_mode = ssl.CERT_OPTIONAL if files.ca else ssl.CERT_NONE
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Some load balancers have nothing newer.
+    return context
+
+
+def client_context(folder: str | Path) -> ssl.SSLContext:
+    """Return the context of an HTTP client that trusts ``ca.crt`` there, and shows the certificate beside it, if any."""
+    files = TlsFiles.of_folder(folder)
+    try:
+        context = ssl.create_default_context(cafile=files.ca)
+        if Path(files.cert).exists():
+            context.load_cert_chain(files.cert, files.key, password=lambda: "")
+    except OSError as error:
+        raise UsageError(
+            f"the certificates in {folder} cannot be used; it needs at least ca.crt: {error}"
+        ) from None
+    return context
+
+
 class Tls:
     """The certificates of one node, loaded; makes a `Channel` for each connection."""
 
-    def __init__(self, files: TlsFiles, now: datetime) -> None:
-        """Raises `UsageError` if a file is missing, expired at ``now``, or fits no other."""
+    def __init__(self, files: TlsFiles, now: datetime, mode: str = "require") -> None:
+        """Raises `UsageError` if a file is missing, expired at ``now``, or fits no other.
+
+        In the ``mode`` accept a node takes both kinds of connections and makes plain ones; in prefer it makes TLS ones.
+        """
+        self.mode = mode
+        self.name = ""
+        self.revoked: set[str] = set()
+        """The serial numbers of the certificates that are refused."""
+        self._files = files
+        self._watched = Watched(files.ca, files.cert, files.key)
+        self._load(files, now)
+
+    def renew(self, now: datetime) -> None:
+        """Use the files for new connections if they have changed; `UsageError`, and no change, if they are bad."""
+        if self._watched.changed():
+            self._load(self._files, now)
+
+    def _load(self, files: TlsFiles, now: datetime) -> None:
         for path in (files.ca, files.cert, files.key):
             if not Path(path).is_file():
                 raise UsageError(
@@ -69,23 +132,30 @@ class Tls:
                     f"{path} expired on {until:%Y-%m-%d}; issue a new certificate with "
                     f"`raftoral certs issue {seen.node} --force`"
                 )
-        self.name: Final = seen.node
-        self.until: Final = seen.until
-        self.authority_until: Final = authority.until
-        self.key_is_open: Final = bool(Path(files.key).stat().st_mode & 0o077)
-        """Whether others on this machine can read the key."""
-        self._server = _context(ssl.PROTOCOL_TLS_SERVER, files)
+        if self.name not in ("", seen.node):
+            raise UsageError(
+                f"{files.cert} is that of {seen.node!r}, and this node is {self.name!r}"
+            )
+        self._server, self._client = (
+            _context(ssl.PROTOCOL_TLS_SERVER, files),
+            _context(ssl.PROTOCOL_TLS_CLIENT, files),
+        )
         self._server.num_tickets = 0  # Nothing is resumed: each connection proves itself.
-        self._client = _context(ssl.PROTOCOL_TLS_CLIENT, files)
+        self.name, self.until, self.authority_until = seen.node, seen.until, authority.until
+        self.key_is_open = bool(Path(files.key).stat().st_mode & 0o077)
+        """Whether others on this machine can read the key."""
 
     def answer(self) -> Channel:
         """Return the listening end of a connection."""
-        return Channel(self._server, None, "")
+        return Channel(self._server, None, "", self.revoked, optional=self.mode != "require")
 
     def dial_node(self, name: str) -> Channel:
         """Return the dialling end of a connection that must lead to the node called ``name``."""
         return Channel(
-            self._client, dns_name(name), f"the certificate there is not that of {name!r}"
+            self._client,
+            dns_name(name),
+            f"the certificate there is not that of {name!r}",
+            self.revoked,
         )
 
     def dial_host(self, host: str) -> Channel:
@@ -94,6 +164,7 @@ class Tls:
             self._client,
             host,
             f"the certificate there does not name {host}; issue it again with --host {host}",
+            self.revoked,
         )
 
 
@@ -104,8 +175,17 @@ class Channel:
     name of its node. What `receive` and `send` make for the wire is fetched with `outgoing`.
     """
 
-    def __init__(self, context: ssl.SSLContext, wanted: str | None, other: str) -> None:
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        wanted: str | None,
+        other: str,
+        revoked: Container[str] = (),
+        *,
+        optional: bool = False,
+    ) -> None:
         """``wanted`` is the node to reach, None at the listening end; else ``other``."""
+        self._revoked, self._optional, self._serial = revoked, optional, ""
         self.secured = False
         self.peer = ""
         self._incoming = ssl.MemoryBIO()
@@ -117,6 +197,10 @@ class Channel:
         self._began = False
         if wanted is not None:
             self._guarded(self._tls.do_handshake)
+
+    def is_unused(self, data: bytes) -> bool:
+        """Return whether these first bytes begin a plain connection, and that is allowed."""
+        return self._optional and not self._began and data[0] not in (_HANDSHAKE, _ALERT)
 
     def receive(self, data: bytes) -> bytes:
         """Return what became readable; `NotTrusted` with the reason ends the connection.
@@ -134,6 +218,10 @@ class Channel:
         self._incoming.write(data)
         pieces: list[bytes] = []
         self._guarded(lambda: self._read(pieces))
+        if self._serial in self._revoked:  # At each read, so that an open connection ends too.
+            raise NotTrusted(
+                "its certificate is revoked; issue a new one with `raftoral certs issue NAME --force`"
+            )
         return b"".join(pieces)
 
     def send(self, data: bytes) -> None:
@@ -166,7 +254,7 @@ class Channel:
             raise NotTrusted(
                 "its certificate does not name exactly one node; use one from `raftoral certs issue`"
             )
-        self.peer, self.secured = node, True
+        self.peer, self.secured, self._serial = node, True, serial_of(shown)
 
     def _guarded(self, step: Callable[[], object]) -> None:
         try:
@@ -203,7 +291,8 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     try:
-        context.load_verify_locations(files.ca)
+        if files.ca:
+            context.load_verify_locations(files.ca)
         # A key with a password is refused instead of asking for it on the terminal.
         context.load_cert_chain(files.cert, files.key, password=lambda: "")
     except (ssl.SSLError, OSError, ValueError):

@@ -120,6 +120,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Hand on every whole frame; close on the first bad one."""
         decoder = self._decoder
+        if self._channel is not None and self._channel.is_unused(data):
+            self._channel = None
         try:
             if self._channel is not None:
                 data = self._unsealed(self._channel, data)

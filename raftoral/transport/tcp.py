@@ -87,7 +87,7 @@ class TcpTransport:
         self._listen = listen
         self._chance = chance
         self._tls = tls
-        self._takes_all_users = insecure or tls is not None
+        self._takes_all_users = insecure or (tls is not None and tls.mode == "require")
         self._most = connections_max()
         self._told: set[tuple[NodeId | str, str]] = set()
         self._server: asyncio.Server | None = None
@@ -329,7 +329,7 @@ class TcpTransport:
         return connection
 
     def _channel_to(self, host: str, node: NodeId | None) -> Channel | None:
-        if self._tls is None:
+        if self._tls is None or self._tls.mode == "accept":
             return None
         if node is None:
             return self._tls.dial_host(host)

@@ -191,10 +191,18 @@ class Forking:
         # What was recorded for this moment goes before new decisions, but behind a signal of the user.
         is_due = first is not None and first[0][0].time <= self._clock
         for wait, decision in new:
-            if (not is_due or getattr(decision, "takes", False)) and self._carry_out(wait, decision):
+            if (not is_due or getattr(decision, "takes", False)) and self._carry_out(
+                wait, decision
+            ):
                 return True
-        alarms = [at for _, each in new if (at := getattr(each, "at", None) or getattr(each, "until", None))]
-        needs_user = not all(isinstance(d, Later) and isinstance(w, TimerWait | ComputeWait) for w, d in new)
+        alarms = [
+            at
+            for _, each in new
+            if (at := getattr(each, "at", None) or getattr(each, "until", None))
+        ]
+        needs_user = not all(
+            isinstance(d, Later) and isinstance(w, TimerWait | ComputeWait) for w, d in new
+        )
         if until is None:
             until = first[0][0].time - 1 if first else 0 if needs_user else h.DUE_MAX
         if alarms and min(alarms) <= until:
@@ -205,7 +213,9 @@ class Forking:
             return False
         return True
 
-    def _sorted(self) -> tuple[list[tuple[deque[Recorded], Wait | None]], list[tuple[Wait, object]]]:
+    def _sorted(
+        self,
+    ) -> tuple[list[tuple[deque[Recorded], Wait | None]], list[tuple[Wait, object]]]:
         """Return the recorded answers that can come next, and what an owner decides for the other steps."""
         known: list[tuple[deque[Recorded], Wait | None]] = []
         new: list[tuple[Wait, object]] = []
@@ -216,7 +226,9 @@ class Forking:
             if not is_recorded or (isinstance(wait, SignalWait) and self.signal(wait.effect.name)):
                 new.append((wait, decide(wait, self)))
         # A recorded cancellation does not overtake a step that the user has to answer.
-        is_open = any(isinstance(each, Begin) and not self._recorded.get(wait.path) for wait, each in new)
+        is_open = any(
+            isinstance(each, Begin) and not self._recorded.get(wait.path) for wait, each in new
+        )
         if self._recorded.get("") and not is_open:
             known.append((self._recorded[""], None))
         return known, new

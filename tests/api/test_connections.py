@@ -42,7 +42,7 @@ def test_connections_beyond_the_limit_are_refused_and_few_are_logged(
 
     async def run() -> None:
         async with AsyncExitStack() as stack:
-            url = await stack.enter_async_context(serve(FakeNode(), port=0))
+            url = await stack.enter_async_context(serve(FakeNode(), port=0, trust="user"))
             there = [await stack.enter_async_context(connected(url)) for _ in range(3)]
             for _ in range(5):
                 async with connected(url) as (reader, _):
@@ -65,7 +65,7 @@ def test_connections_beyond_the_limit_are_refused_and_few_are_logged(
 def test_refusals_are_counted_between_two_lines(caplog: pytest.LogCaptureFixture) -> None:
     """A line says how many there were since the last one."""
     times = iter([0.0, 0.0, 1.0, 2.0, 61.0])
-    door = connections.Door(0, is_open=True, clock=lambda: next(times))
+    door = connections.Door(0, trusts_user=True, clock=lambda: next(times))
     for _ in range(4):
         assert door.is_full(1) is not None
     assert [line.split()[1] for line in caplog.messages] == ["1", "3"]
@@ -83,7 +83,10 @@ def test_a_request_that_does_not_arrive_in_time_is_ended(
     monkeypatch.setattr(connections, "REQUEST_SECONDS", 0.2)
 
     async def run() -> None:
-        async with serve(FakeNode(), port=0) as url, connected(url) as (reader, writer):
+        async with (
+            serve(FakeNode(), port=0, trust="user") as url,
+            connected(url) as (reader, writer),
+        ):
             if first:
                 writer.write(first)
                 assert (await reader.read(1_000)).startswith(b"HTTP/1.1 200 ")
@@ -101,7 +104,7 @@ def test_an_answer_may_take_longer_than_a_request(monkeypatch: pytest.MonkeyPatc
 
     async def run() -> None:
         node = FakeNode()
-        async with serve(node, port=0) as url, connected(url) as (reader, writer):
+        async with serve(node, port=0, trust="user") as url, connected(url) as (reader, writer):
             body = b'{"name": "slow", "id": "s", "wait_ms": 300}'
             writer.write(POST.replace(b"20", b"%d" % len(body)) + body)
             assert (await reader.read(1_000)).startswith(b"HTTP/1.1 200 ")

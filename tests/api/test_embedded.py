@@ -57,7 +57,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of a service that has a node, and has also mounted its API."""
     registry = Registry(workflows=[welcome], activities=[send])
     data = tmp_path_factory.mktemp("service") / "data"
-    node = Node(registry, data=data, listen="127.0.0.1:0", http="127.0.0.1:0")
+    node = Node(registry, data=data, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user")
     app = FastAPI(lifespan=node.lifespan)
     app.mount("/raftoral", node.asgi())
     app.get("/own")(lambda: node.url)
@@ -73,7 +73,9 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         while not server.started:
             assert thread.is_alive()
             time.sleep(0.01)
-        yield f"http://127.0.0.1:{sock.getsockname()[1]}"
+        with Client(node.url) as client, pytest.MonkeyPatch.context() as patch:
+            patch.setenv("RAFTORAL_TOKEN", client.create_token("all"))
+            yield f"http://127.0.0.1:{sock.getsockname()[1]}"
         server.should_exit = True
         thread.join(20)
         assert not thread.is_alive()
@@ -108,8 +110,8 @@ def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
 
     async def run() -> None:
         await node.start_run("slow", {}, id="s")
-        transport = httpx.ASGITransport(application(node, None, mounted=True))
-        async with AsyncClient(transport=transport) as client:
+        transport = httpx.ASGITransport(application(node, None, mounted=True, trust="all"))
+        async with AsyncClient(transport=transport, token="") as client:
             views = client.watch("s")
             assert [(await anext(views)).status for _ in range(4)] == [
                 "running", "paused", "running", "paused",
@@ -121,33 +123,9 @@ def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
     asyncio.run(run())
 
 
-def test_a_mounted_api_serves_this_user_only_unless_the_application_checks() -> None:
-    """It has no authentication, and the server of the application takes connections from everywhere."""
-
-    def ask(
-        client: tuple[str, int], url: str, bound_to: str | None, **headers: str
-    ) -> httpx.Response:
-        async def once() -> httpx.Response:
-            app = application(FakeNode(), bound_to, mounted=True)
-            transport = httpx.ASGITransport(app, client=client)
-            async with httpx.AsyncClient(transport=transport, base_url=url) as http:
-                return await http.get("/v1/nodes", headers=headers)
-
-        return asyncio.run(once())
-
-    far = ask(("10.0.0.9", 5), "http://localhost", "127.0.0.1")
-    assert problem(far)[:2] == (403, "forbidden_user")
-    assert "open_to_all=True" in problem(far)[2]
-    with (
-        socket.create_server(("127.0.0.1", 0)) as sock,
-        socket.create_connection(sock.getsockname()) as near,
-    ):
-        port = sock.getsockname()[1]
-        end = near.getsockname()
-        assert ask(end, f"http://127.0.0.1:{port}", "127.0.0.1").status_code == 200
-        page = ask(end, f"http://127.0.0.1:{port}", "127.0.0.1", host="shop.example")
-        assert problem(page)[:2] == (403, "forbidden_host")
-    assert ask(("10.0.0.9", 5), "http://shop.example", None).status_code == 200
+def test_a_mounted_api_always_needs_a_token(service: str) -> None:
+    """A proxy makes every request look near, so not even this user is trusted there."""
+    assert problem(httpx.get(f"{service}/raftoral/v1/nodes"))[:2] == (401, "unauthenticated")
 
 
 # ------------------------------------------------------------------ Unix sockets
@@ -206,7 +184,7 @@ def test_a_blocking_node_stops_when_the_interpreter_ends(tmp_path: Path, more: s
         tmp_path,
         f"""
 from raftoral import BlockingNode
-node = BlockingNode(data={str(tmp_path / "data")!r}, listen="127.0.0.1:0", http="127.0.0.1:0").start()
+node = BlockingNode(data={str(tmp_path / "data")!r}, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user").start()
 {more}
 print(node.id)
 """,

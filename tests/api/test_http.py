@@ -28,7 +28,7 @@ def asker(node: FakeNode, bound_to: str = "127.0.0.1", url: str = "http://localh
 
     def ask(method: str, path: str, **kwargs: Any) -> httpx.Response:
         async def once() -> httpx.Response:
-            transport = httpx.ASGITransport(application(node, bound_to))
+            transport = httpx.ASGITransport(application(node, bound_to, trust="all"))
             async with httpx.AsyncClient(transport=transport, base_url=url) as client:
                 return await client.request(method, path, **kwargs)
 

@@ -387,7 +387,7 @@ def test_who_goes_away_stops_the_stream() -> None:
 
     async def main() -> None:
         await node.start_run("slow", {}, id="s")
-        app = application(node)
+        app = application(node, trust="all")
         sent: list[Any] = []
         gone = asyncio.Event()
 
@@ -484,7 +484,7 @@ def test_a_server_that_stops_ends_its_streams() -> None:
                         paused.set()
 
         async with httpx.AsyncClient(trust_env=False) as http:
-            async with serve(node, port=0) as url:
+            async with serve(node, port=0, trust="user") as url:
                 await node.start_run("slow", {}, id="s")
                 reading = asyncio.create_task(read(url, http))
                 await paused.wait()

@@ -28,7 +28,7 @@ def with_client(node: FakeNode, use: Callable[[Client], T]) -> T:
     """Serve ``node`` on a free port and use a client of it in another thread."""
 
     async def served() -> T:
-        async with serve(node, port=0) as url:
+        async with serve(node, port=0, trust="user") as url:
             with Client(url, patience=0.5) as client:
                 return await asyncio.to_thread(use, client)
 
@@ -110,7 +110,10 @@ def test_client_asks_the_next_node_if_one_is_away_or_cannot_serve() -> None:
     async def run() -> None:
         with listener("127.0.0.1", 0) as sock:
             nobody = f"http://127.0.0.1:{sock.getsockname()[1]}"
-        async with serve(lost, port=0) as first, serve(FakeNode(), port=0) as second:
+        async with (
+            serve(lost, port=0, trust="user") as first,
+            serve(FakeNode(), port=0, trust="user") as second,
+        ):
             with Client([first, nobody, second], patience=5) as client:
                 assert await asyncio.to_thread(client.run, "order", a=1) == {"a": 1}
                 assert client.url == second
@@ -122,14 +125,14 @@ def test_client_waits_for_a_node_that_restarts() -> None:
     """A node that has answered before is waited for; one that never did is not."""
 
     async def run() -> None:
-        async with serve(FakeNode(), port=0) as url:
+        async with serve(FakeNode(), port=0, trust="user") as url:
             client = Client(url, patience=10)
             await asyncio.to_thread(client.nodes)
         with client:
             asked = asyncio.create_task(asyncio.to_thread(client.nodes))
             await asyncio.sleep(0.1)
             assert not asked.done()
-            async with serve(FakeNode(), port=int(url.rpartition(":")[2])):
+            async with serve(FakeNode(), port=int(url.rpartition(":")[2]), trust="user"):
                 assert (await asked)[0].this
 
     asyncio.run(run())
@@ -214,7 +217,7 @@ def test_stop_is_quick_with_a_request_in_flight() -> None:
     async def run() -> float:
         node = FakeNode()
         await node.start_run("slow", {}, id="s")
-        async with serve(node, port=0) as url:
+        async with serve(node, port=0, trust="user") as url:
             host, port = url.removeprefix("http://").split(":")
             _, writer = await asyncio.open_connection(host, int(port))
             writer.write(b"GET /v1/runs/s?wait_ms=30000 HTTP/1.1\r\nhost: localhost\r\n\r\n")
@@ -233,7 +236,7 @@ def test_ipv6_loopback_is_served() -> None:
         pytest.skip("no IPv6 here")
 
     async def run() -> None:
-        async with serve(FakeNode(), "::1", 0) as url:
+        async with serve(FakeNode(), "::1", 0, trust="user") as url:
             with Client(url) as client:
                 assert url.startswith("http://[::1]:")
                 assert await asyncio.to_thread(client.nodes)

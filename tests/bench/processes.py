@@ -69,7 +69,7 @@ class Member:
                 [*command, *self.arguments],
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, **self.environment},
+                env={**os.environ, "RAFTORAL_TRUST": "user", **self.environment},
             )
 
     def wait_ready(self, client: httpx.Client, seconds: float = 30) -> None:

@@ -101,7 +101,7 @@ class Served:
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._run(),))
 
     async def _run(self) -> None:
-        async with serve(self.node, port=0) as self.url:
+        async with serve(self.node, port=0, trust="user") as self.url:
             self._up.set()
             await self._end.wait()
 

@@ -47,7 +47,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingNode]:
     registry = Registry()
     for name in ("stock.reserve", "payments.charge"):
         registry.activity(name)(str.upper)
-    with BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0") as node:
+    with BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user") as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         node.deploy(ORDER)
         for each in ("o-1", "o-2"):
@@ -367,7 +367,7 @@ def test_a_node_can_ask_for_signed_deployments(
     file.write_text('workflow hello version 1 () -> string { return "hi" }')
     deploy, sign = ["deploy", str(file)], ["--sign", str(keys / "deploy.key")]
     with BlockingNode(
-        listen="127.0.0.1:0", http="127.0.0.1:0", deploy_key=keys / "deploy.pub"
+        listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", deploy_key=keys / "deploy.pub"
     ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         assert main(deploy) == 1
@@ -382,7 +382,7 @@ def test_a_node_can_ask_for_signed_deployments(
         assert main(["amend", str(file), *sign]) == 0
         assert main(["versions", "export", "hello@1", "--to", str(bundle), *sign]) == 0
     with BlockingNode(
-        listen="127.0.0.1:0", http="127.0.0.1:0", deploy_key=keys / "deploy.pub"
+        listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", deploy_key=keys / "deploy.pub"
     ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         whole = bundle.read_bytes()

@@ -72,7 +72,7 @@ def test_values_come_back_as_what_they_are() -> None:
         return value
 
     async def run() -> None:
-        async with serve(node, port=0) as url, AsyncClient(url) as client:
+        async with serve(node, port=0, trust="user") as url, AsyncClient(url) as client:
             assert await client.run(order, value=VALUE, id="a") == {"value": VALUE}
             assert node.inputs["a"] == {"value": VALUE}
             assert [view.result async for view in client.watch("a")] == [{"value": VALUE}]
@@ -95,7 +95,7 @@ def test_an_error_has_its_details() -> None:
     node.update = refuse  # type: ignore[attr-defined]
 
     async def run() -> None:
-        async with serve(node, port=0) as url, AsyncClient(url) as client:
+        async with serve(node, port=0, trust="user") as url, AsyncClient(url) as client:
             with pytest.raises(errors.UpdateRefused) as refused:
                 await client.update("a", "add", -3)
             assert (refused.value.name, refused.value.details) == ("Negative", {"by": 3})
@@ -126,11 +126,11 @@ def test_a_long_wait_outlives_the_restart_of_a_node() -> None:
 
     async def run() -> None:
         await node.start_run("slow", {}, id="s")
-        async with serve(node, port=0) as url:
+        async with serve(node, port=0, trust="user") as url:
             client = AsyncClient(url, patience=1.0)
             waiting = asyncio.create_task(client.wait("s", 4.0))
             await asyncio.sleep(1.5)
-        async with client, serve(node, port=int(url.rpartition(":")[2])):
+        async with client, serve(node, port=int(url.rpartition(":")[2]), trust="user"):
             begun = time.monotonic()
             assert (await waiting).status == "running"
             assert time.monotonic() - begun > 0.5
@@ -144,7 +144,7 @@ def test_many_runs_can_be_waited_for_at_once() -> None:
 
     async def run() -> None:
         await node.start_run("slow", {}, id="s")
-        async with serve(node, port=0) as url, AsyncClient(url) as client:
+        async with serve(node, port=0, trust="user") as url, AsyncClient(url) as client:
             waits = [asyncio.create_task(client.wait("s", 20)) for _ in range(200)]
             async with asyncio.timeout(15):
                 await node.crowd.wait()

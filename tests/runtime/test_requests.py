@@ -533,7 +533,7 @@ def test_who_reads_a_history_cannot_complete_its_callbacks(tmp_path: Path) -> No
 
     async def main() -> None:
         TOKENS.clear()
-        async with cluster() as (node,), serve(node, port=0) as url:
+        async with cluster() as (node,), serve(node, port=0, trust="user") as url:
             await node.start_run(handed_on, id="h")
             while len(TOKENS) < 2:  # noqa: ASYNC110  # an activity has no event
                 await asyncio.sleep(0.01)

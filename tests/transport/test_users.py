@@ -67,20 +67,16 @@ def test_the_kernel_says_who_is_at_the_other_end(host: str) -> None:
 @needs_linux
 @pytest.mark.parametrize("insecure", [False, True])
 def test_another_user_reads_no_runs_by_http(insecure: bool) -> None:
-    """It gets 403 with the reason, unless the node was started with --insecure."""
+    """It needs a token, also where the user of the node needs none."""
 
     async def run() -> None:
         async with (
-            serve(FakeNode(), port=0, insecure=insecure) as url,
+            serve(FakeNode(), port=0, insecure=insecure, trust="user") as url,
             dialled(url.removeprefix("http://")) as (reader, writer),
         ):
             writer.write(b"GET /v1/status HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
             answer = (await reader.read()).decode()
-        if insecure:
-            assert answer.startswith("HTTP/1.1 200")
-        else:
-            assert answer.startswith("HTTP/1.1 403")
-            assert f"user {NOBODY} of this machine may not use this node" in answer
+        assert answer.startswith("HTTP/1.1 401")
 
     asyncio.run(run())
 

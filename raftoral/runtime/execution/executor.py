@@ -490,7 +490,9 @@ class Executor:
             live.cut = True
             if not live.core.leaving:
                 self._driver.hand_over(live, self._node, "a snapshot has ended its attempts")
-        elif self._published and not self._chooses_version(live) and not self._takes_correction(live):
+        elif (
+            self._published and not self._chooses_version(live) and not self._takes_correction(live)
+        ):
             self._driver.act(live)
 
     def _chooses_version(self, live: Live) -> bool:

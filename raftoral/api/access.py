@@ -1,0 +1,164 @@
+"""Who asks, and what that caller may do and see. Each endpoint names its scopes; nothing else is allowed."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral import errors
+from raftoral.api import bodies
+from raftoral.runtime.views import ErrorView, RunView, ScheduleView
+from raftoral.security.names import node_of
+from raftoral.security.tls import serial_of
+from raftoral.security.tokens import SCOPES, digest_of
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from raftoral.runtime.node import Node
+
+audit = logging.getLogger("raftoral.audit")
+
+PEER: Final = "raftoral.peer"
+"""Where the node's own server puts the `Peer` of a connection, in the state of a request."""
+
+_QUOTE_RUNS: Final = (
+    errors.WorkflowFailed,
+    errors.RunConflict,
+    errors.RunParked,
+    errors.QueryFailed,
+    errors.RunEnded,
+)
+
+
+class Peer(NamedTuple):
+    """What the connection says of a client: why it needs no token, and the certificate that TLS has verified."""
+
+    trusted: str = ""
+    certificate: dict[str, Any] | None = None
+
+
+class Caller(NamedTuple):
+    """``name`` is for the audit log."""
+
+    name: str
+    scopes: tuple[str, ...]
+
+    def require(self, scopes: str) -> None:
+        """Raise `Forbidden` unless the caller has all of these."""
+        if lacks := [each for each in scopes.split() if each not in self.scopes]:
+            raise errors.Forbidden(
+                f"this needs the scope {' and '.join(lacks)}; {self.name} has {', '.join(self.scopes)}"
+            )
+
+    def sees(self, answer: object) -> object:
+        """Return an answer as this caller may see it."""
+        return answer if "values" in self.scopes else _without_values(answer)
+
+    def hears(self, error: Exception) -> Exception:
+        """Return an error as this caller may see it: some messages quote the values of a run."""
+        if "values" in self.scopes or not isinstance(error, _QUOTE_RUNS):
+            return error
+        hidden = "the reason needs the scope values"
+        return (
+            type(error)(error.name, hidden)
+            if isinstance(error, errors.WorkflowFailed)
+            else type(error)(hidden)
+        )
+
+
+NOBODY: Final = Caller("a caller without valid credentials", ())
+
+
+async def caller_of(node: Node, request: Request) -> Caller:
+    """Return who sent a request: by its token, else by its certificate, else by its connection."""
+    peer: Peer = request.scope.get("state", {}).get(PEER) or Peer()
+    kind, _, token = request.headers.get("authorization", "").partition(" ")
+    if kind.lower() == "bearer":
+        found = await node.check_token(digest_of(token.strip()))
+        return Caller(f"token {found.id}{found.name and f' ({found.name})'}", tuple(found.scopes))
+    if peer.certificate:
+        await node.check_certificate(serial_of(peer.certificate))
+        return _certified(peer.certificate)
+    if trusted := peer.trusted or request.app.state.trusted:
+        return Caller(trusted, SCOPES)
+    raise errors.Unauthenticated(
+        "this needs a token: `Authorization: Bearer TOKEN`, or RAFTORAL_TOKEN for commands and clients. Make one with "
+        "`raftoral tokens create --scope all --node DATA_FOLDER` on the node's machine, or start it with `--trust user`"
+    )
+
+
+def _certified(certificate: dict[str, Any]) -> Caller:
+    """The scopes of a client are the units of its subject. A node has all: it can write the log anyway."""
+    if ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
+        raise errors.Unauthenticated("the certificate has expired since this connection was made")
+    subject = [pair for part in certificate.get("subject", ()) for pair in part]
+    is_node = node_of(
+        value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"
+    )
+    scopes = (
+        SCOPES
+        if is_node
+        else tuple(value for kind, value in subject if kind == "organizationalUnitName")
+    )
+    return Caller(
+        f"certificate {serial_of(certificate)} ({dict(subject).get('commonName')})", scopes
+    )
+
+
+def note(caller: Caller, request: Request, outcome: object) -> None:
+    """Write the audit line of a request that changes something, or tries to. It has no payload."""
+    about = getattr(request.state, "about", "")
+    what = f"{request.method} {request.scope['path']}{about and f' ({about})'}".replace(
+        "\x01", "%2F"
+    )
+    where = request.client.host if request.client else "this machine"
+    fields = {"who": caller.name, "what": what[:500], "source": where, "outcome": outcome}
+    audit.info("%s from %s: %r: %s", caller.name, where, what[:500], outcome, extra=fields)
+
+
+def _without_values(answer: object) -> object:
+    """Return names, states and times, but nothing that an application or a user has put into a run."""
+    match answer:
+        case RunView():
+            return replace(
+                answer,
+                result=None,
+                error=answer.error and ErrorView(answer.error.name),
+                reason="",
+                waiting_for=answer.waiting_for.partition("(")[0].strip(),
+                attributes={},
+                set_aside=[],
+                attempts=[
+                    replace(each, error=each.error.partition(":")[0], heartbeat=None)
+                    for each in answer.attempts
+                ],
+            )
+        case bodies.HistoryEvent():
+            kept = {
+                name: value
+                for name, value in answer.fields.items()
+                if name in ("path", "ok", "status")
+            }
+            return replace(
+                answer, fields=kept, text=f"{answer.kind} {kept.get('path', '')}".strip(), bytes=""
+            )
+        case bodies.History():
+            return replace(answer, sha256="", events=_each(answer.events))
+        case bodies.Runs():
+            return replace(answer, runs=_each(answer.runs))
+        case bodies.Schedules():
+            return replace(answer, schedules=_each(answer.schedules))
+        case ScheduleView():
+            return replace(answer, spec=replace(answer.spec, input=None), reason="")
+        case bodies.UpdateResult():
+            return replace(answer, value=None)
+        case _:
+            return answer
+
+
+def _each(answers: list[Any]) -> list[Any]:
+    return [*map(_without_values, answers)]

@@ -1,0 +1,70 @@
+"""`tokens`: who may use the API."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, leaves_to_subcommand, tell
+
+app = typer.Typer(help="List the tokens of the API, make one, or revoke one.")
+
+
+@app.callback(invoke_without_command=True)
+def tokens(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """List the tokens, without their secrets."""
+    if leaves_to_subcommand(context):
+        return
+    from raftoral.cli import render
+
+    with client(node) as http:
+        found = http.tokens()
+    if as_json:
+        render.json(found)
+        return
+    rows = [(t.id, t.name, ",".join(t.scopes), t.state, render.moment(t.expires_at)) for t in found]
+    render.table(("id", "name", "scopes", "state", "expires"), rows)
+
+
+@app.command()
+def create(
+    scope: Annotated[
+        str, typer.Option("--scope", help="Some of read,values,act,operate,admin; or all.")
+    ],
+    expires: Annotated[
+        str, typer.Option("--expires", metavar="SPAN", help="How long it is valid.")
+    ] = "90d",
+    name: Annotated[
+        str, typer.Option("--name", help="Whose it is; the audit log shows that.")
+    ] = "",
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Make a token and print it. It cannot be shown again.
+
+    read: names and states. values: inputs, results and messages. act: start, signal, update, retry, resume.
+    operate: pause, cancel, terminate, fork, deploy, schedules, queues. admin: nodes, tokens, backups.
+    """
+    with client(node) as http:
+        print(http.create_token(scope, name=name, expires=expires))
+
+
+@app.command()
+def revoke(
+    token: Annotated[str, typer.Argument(metavar="ID", help="As `raftoral tokens` lists it.")],
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Revoke a token. Exit code 5: not all nodes know it yet."""
+    with client(node) as http:
+        report("the token", http.revoke_token(token))
+
+
+def report(what: str, unconfirmed: list[int]) -> None:
+    """Say that something is revoked, and which nodes may not know it."""
+    print(f"{what} is revoked")
+    if unconfirmed:
+        nodes = ", ".join(map(str, unconfirmed))
+        tell(
+            f"these nodes have not confirmed it: {nodes}. Their API may accept it for up to five minutes"
+        )
+        raise typer.Exit(5)

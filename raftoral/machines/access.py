@@ -1,0 +1,85 @@
+"""Who may use the API, in group 0: ``t/<id>`` are tokens, ``v/<serial>`` revoked certificates."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import AddToken, Revoke
+
+_TOKENS: Final = b"t/"
+REVOKED: Final = b"v/"
+ID_LENGTH: Final = 12
+
+
+class Token(NamedTuple):
+    """Times are milliseconds since 1970. A revoked one stays, so that a late copy of its command adds nothing."""
+
+    digest: str
+    name: str
+    scopes: list[str]
+    created_at: int
+    expires_at: int
+    revoked: bool
+
+    @property
+    def id(self) -> str:
+        """What people call it; no secret."""
+        return self.digest[:ID_LENGTH]
+
+
+def find(reader: Reader, token_id: str) -> Token | None:
+    """Return the token with this id, or None."""
+    data = reader.get(_TOKENS + token_id.encode())
+    return None if data is None else Token(*unpack_record(data))
+
+
+def tokens(reader: Reader) -> Iterator[Token]:
+    """Yield all tokens."""
+    return (Token(*unpack_record(data)) for _, data in reader.scan(_TOKENS))
+
+
+def revoked_certificates(reader: Reader) -> set[str]:
+    """Return their serial numbers, in hexadecimal digits."""
+    return {key[len(REVOKED) :].decode() for key, _ in reader.scan(REVOKED)}
+
+
+def add(txn: Transaction, now: int, command: AddToken) -> None:
+    """Store a token; the same one again changes nothing."""
+    if not re.fullmatch("[0-9a-f]{64}", command.digest):
+        raise UsageError("the digest of a token is its SHA-256, as 64 hexadecimal digits")
+    if not (len(command.name) <= 100 and command.name.isprintable()):
+        raise UsageError("the name of a token has at most 100 printable characters")
+    if not 0 < command.lifetime <= 3_660 * 86_400_000:
+        raise UsageError("a token expires within ten years")
+    new = Token(
+        command.digest, command.name, command.scopes, now, now + command.lifetime, revoked=False
+    )
+    known = find(txn, new.id)
+    if known is None:
+        _put(txn, new)
+    elif known.digest != new.digest:
+        raise UsageError("another token has the same id; make a new one")
+
+
+def revoke(txn: Transaction, command: Revoke) -> None:
+    """Revoke a token by its id, or a certificate by its serial number."""
+    if command.is_certificate:
+        if not re.fullmatch("[0-9a-fA-F]{1,40}", command.id):
+            raise UsageError("the serial number of a certificate has up to 40 hexadecimal digits")
+        txn.put(REVOKED + b"%x" % int(command.id, 16), b"")
+    elif (known := find(txn, command.id)) is not None:
+        _put(txn, known._replace(revoked=True))
+    else:
+        raise UsageError("no token has this id; `raftoral tokens` lists them")
+
+
+def _put(txn: Transaction, token: Token) -> None:
+    txn.put(_TOKENS + token.id.encode(), pack_record([*token]))
