@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         Cancelled,
         CorruptionError,
         DefinitionRefused,
+        Forbidden,
         InvalidInput,
         LimitExceeded,
         NodeRemoved,
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
         RunParked,
         ScheduleConflict,
         StorageFailed,
+        Unauthenticated,
         Unavailable,
         UnknownCallback,
         UnknownDefinition,
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
         WorkflowFailed,
     )
     from raftoral.registry.app import Registry
+    from raftoral.registry.interceptors import Attempting, Interceptor, Sending, log_fields
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.context import current as current_attempt
     from raftoral.replay.effects import (
@@ -96,6 +99,7 @@ __all__ = [
     "Activity",
     "ActivityContext",
     "AsyncClient",
+    "Attempting",
     "BlockingNode",
     "Branch",
     "CallWorkflow",
@@ -112,6 +116,8 @@ __all__ = [
     "Effect",
     "Flow",
     "ForEach",
+    "Forbidden",
+    "Interceptor",
     "InvalidInput",
     "LimitExceeded",
     "Log",
@@ -141,10 +147,12 @@ __all__ = [
     "RunParked",
     "Saga",
     "ScheduleConflict",
+    "Sending",
     "Sleep",
     "SleepUntil",
     "StartWorkflow",
     "StorageFailed",
+    "Unauthenticated",
     "Unavailable",
     "UnknownCallback",
     "UnknownDefinition",
@@ -161,6 +169,7 @@ __all__ = [
     "WorkflowFailed",
     "activity",
     "current_attempt",
+    "log_fields",
     "register_type",
     "remember",
     "scope",
@@ -178,6 +187,7 @@ _HOMES: Final = (
     "raftoral.replay.effects",
     "raftoral.replay.context",
     "raftoral.registry.app",
+    "raftoral.registry.interceptors",
     "raftoral.runtime.remembering",
     "raftoral.runtime.runs",
     "raftoral.runtime.settings",

@@ -37,6 +37,7 @@ NEEDS: Final = {
     "migrate": 2,
     "standing": 2,
     "enact": 2,
+    "count": 2,
     "addtoken": 2,
     "revoke": 2,
     # These two begin a format, so they are only written where every node can read it.

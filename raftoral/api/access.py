@@ -70,9 +70,6 @@ class Caller(NamedTuple):
         )
 
 
-NOBODY: Final = Caller("a caller without valid credentials", ())
-
-
 async def caller_of(node: Node, request: Request) -> Caller:
     """Return who sent a request: by its token, else by its certificate, else by its connection."""
     peer: Peer = request.scope.get("state", {}).get(PEER) or Peer()

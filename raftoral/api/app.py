@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -27,6 +27,7 @@ from raftoral.api.streams import Message, streamed
 from raftoral.codec import MEDIA_TYPE, pack
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError
+from raftoral.registry.interceptors import incoming
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -60,7 +61,7 @@ def application(
     """
     described = Endpoint("GET", "/openapi.json", "read", "", _openapi, dict)
     routes = [
-        Route(e.path, partial(_audited, node, e), methods=[e.method])
+        Route(e.path, partial(_answer, node, e), methods=[e.method])
         for e in (*ENDPOINTS, described)
     ]
     allowed = ["authorization", "content-type", "last-event-id"]
@@ -82,16 +83,34 @@ def application(
     return app
 
 
-async def _audited(node: Node, endpoint: Endpoint, request: Request) -> Response:
-    request.state.caller, outcome = access.NOBODY, "unknown"
+async def perform(node: Node, endpoint: Endpoint, request: Request) -> object:
+    """Return what a handler answers, if the caller may ask and as it may see it. Every protocol comes through here."""
+    if not endpoint.scopes:
+        return await cast("Awaitable[object]", endpoint.handler(node, request))
+    # A stranger gets no audit line: it changes nothing, and must not be able to fill the log.
+    caller = request.state.caller = await access.caller_of(node, request)
+    outcome = "unknown"
     try:
-        response = await _answer(node, endpoint, request)
-        outcome = str(response.status_code)
-        return response
+        caller.require(endpoint.scopes)
+        check_query(endpoint, request)
+        incoming.set(
+            {
+                name: request.headers[name]
+                for name in ("traceparent", "tracestate")
+                if name in request.headers
+            }
+        )
+        answered = endpoint.handler(node, request)
+        if isinstance(answered, AsyncIterator):
+            return _allowed(node, request, answered)
+        answer, outcome = await answered, "ok"
+        return caller.sees(answer)
+    except RaftoralError as error:
+        outcome = error.code
+        raise caller.hears(error) from None
     finally:
-        # Strangers change nothing, and must not be able to fill the log.
-        if endpoint.method != "GET" and request.state.caller is not access.NOBODY:
-            access.note(request.state.caller, request, outcome)
+        if endpoint.method != "GET":
+            access.note(caller, request, outcome)
 
 
 async def _allowed(
@@ -105,23 +124,18 @@ async def _allowed(
 async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
     doing = f"{endpoint.method} {request.url.path}"
     try:
-        if endpoint.scopes:
-            request.state.caller = await access.caller_of(node, request)
-            request.state.caller.require(endpoint.scopes)
-        check_query(endpoint, request)
-        answered = endpoint.handler(node, request)
-        if isinstance(answered, AsyncIterator):
+        answer = await perform(node, endpoint, request)
+        if isinstance(answer, AsyncIterator):
             wait_ms = optional_number(request, "wait_ms")
             seconds = None if wait_ms is None else wait_ms / 1000
             stopping = request.app.state.stopping or _soon()
             return await streamed(
-                _allowed(node, request, answered),
+                answer,
                 doing,
                 stopping,
                 seconds,
                 exact=bodies.is_exact(request, "accept"),
             )
-        answer = request.state.caller.sees(await answered)
         if isinstance(answer, Response):
             return answer
         status = 503 if isinstance(answer, bodies.Health) and not answer.ok else 200
@@ -137,7 +151,7 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
     except ClientDisconnect:
         return Response(status_code=400)  # It reaches no client.
     except Exception as error:
-        return answer_for(request.state.caller.hears(error), doing)
+        return answer_for(error, doing)
 
 
 def _soon() -> asyncio.Event:

@@ -12,6 +12,7 @@ from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
 
 # The views are named by the schemas, so they are needed at run time.
 from raftoral.runtime.views import (  # noqa: TC001
+    CountView,
     DefinitionView,
     NodeView,
     QueueView,
@@ -292,6 +293,13 @@ class Definitions:
     """Deployed versions."""
 
     definitions: list[DefinitionView]
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """Numbers of runs, the largest first."""
+
+    counts: list[CountView]
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,6 +151,13 @@ async def _health(node: Node, _request: Request) -> object:
     return bodies.Health(not view.waiting, view.node, view.waiting)
 
 
+async def _metrics(node: Node, request: Request) -> object:
+    text = await node.metrics()
+    if bodies.is_exact(request, "accept"):
+        return {"text": text}
+    return Response(text, media_type="text/plain; version=0.0.4")
+
+
 async def _live(_node: Node, _request: Request) -> object:
     return bodies.Accepted()
 
@@ -277,6 +284,9 @@ ENDPOINTS: Final = (
         "Check whether the process runs, also while it waits.",
         _live,
         bodies.Accepted,
+    ),
+    Endpoint(
+        "GET", "/metrics", "read", "Return the metrics of this node, for Prometheus.", _metrics, str
     ),
     *(
         Endpoint(

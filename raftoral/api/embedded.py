@@ -36,10 +36,16 @@ R = TypeVar("R")
 
 
 class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for users
+    grpc_address = ""
     _serving: AsyncExitStack | None = None
 
     async def _serve(self) -> str:
         await super()._serve()
+        self._serving = AsyncExitStack()
+        if self.config.grpc:
+            from raftoral.api import grpc
+
+            self.grpc_address = await self._serving.enter_async_context(grpc.serve(self._here))
         if not self.config.http:
             return ""
         from raftoral.api.connections import Https
@@ -53,7 +59,6 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
         # Served from the beginning, so that a node that has to wait can say for what.
         sock = listener_at(self.config.http, insecure=config.insecure or config.https)
         host, _, _ = self.config.http.rpartition(":")
-        self._serving = AsyncExitStack()
         self.url = await self._serving.enter_async_context(
             serve(self._here, host, sock=sock, trust=trust, origins=config.origins, https=https)
         )

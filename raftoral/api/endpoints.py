@@ -44,6 +44,14 @@ class Endpoint:
     query: tuple[tuple[str, type], ...] = ()
     stream: bool = False
 
+    @property
+    def name(self) -> str:
+        """What OpenAPI and gRPC call it."""
+        if not self.path.startswith("/v1/"):
+            return self.path.strip("/")
+        noun = {"schedules": "_schedule", "callbacks": "_callback"}.get(self.path.split("/")[2], "")
+        return self.handler.__name__.strip("_") + noun + "s" * self.path.endswith("/schedules")
+
 
 class Segments:
     """Middleware: an encoded slash does not end a segment of the path."""

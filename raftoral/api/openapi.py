@@ -70,7 +70,7 @@ def _mail(
 def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[str, Any]:
     operation: dict[str, Any] = {
         "summary": endpoint.summary,
-        "operationId": endpoint.handler.__name__.strip("_"),
+        "operationId": endpoint.name,
         "security": [{"token": endpoint.scopes.split()}] if endpoint.scopes else [],
         "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
         "responses": {
@@ -89,6 +89,8 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
 def _answer(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
     if endpoint.answer is bytes:
         return _content("The file.", {}, "application/octet-stream")
+    if endpoint.answer is str:
+        return _content("The text.", schema, "text/plain")
     if not endpoint.stream:
         return _content("The answer.", schema)
     return _content("Server-sent events with these bodies.", schema, "text/event-stream")

@@ -121,9 +121,25 @@ async def _list(node: Node, request: Request) -> object:
             started_after=moment("started_after", query.get("started_after")),
             started_before=moment("started_before", query.get("started_before")),
             attributes=attributes,
+            where=_where(request),
         )
     )
     return bodies.Runs(runs, runs[-1].id if len(runs) == limit else None)
+
+
+def _where(request: Request) -> str:
+    """Return the filter of a request. Who may not see cells may not guess them either."""
+    if where := request.query_params.get("where", ""):
+        from raftoral.runtime.filters import where_of  # Late: it loads the parser.
+
+        if where_of(where).cells:
+            request.state.caller.require("values")
+    return where
+
+
+async def _count(node: Node, request: Request) -> object:
+    by = request.query_params.get("by", "").replace(",", " ").split()
+    return bodies.Counts(await node.count(*by, where=_where(request)))
 
 
 async def _query(node: Node, request: Request) -> object:
@@ -286,7 +302,8 @@ ENDPOINTS: Final = (
         "/v1/runs",
         "read",
         "List runs, newest first. after=ID returns the page that follows this run. attributes is a "
-        "JSON object that maps the path of a searchable cell to its value.",
+        "JSON object that maps the path of a searchable cell to its value. where is a filter "
+        'such as `error == "Timeout" or age > 2h`.',
         _list,
         bodies.Runs,
         query=(
@@ -298,7 +315,17 @@ ENDPOINTS: Final = (
             ("attributes", str),
             ("limit", int),
             ("after", str),
+            ("where", str),
         ),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/counts",
+        "read",
+        "Count runs by status, workflow (by=status,workflow) or step. where is a filter.",
+        _count,
+        bodies.Counts,
+        query=(("by", str), ("where", str)),
     ),
     Endpoint(
         "GET",

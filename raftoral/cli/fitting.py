@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.cli.options import tell
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Iterator, Mapping
+    from collections.abc import Hashable, Iterable, Iterator
 
     from raftoral.client.clients import Client
     from raftoral.runtime.views import HistoryView, RunView, Status
@@ -51,16 +51,12 @@ class Shape(NamedTuple):
         return f"{which}: do{'es' * one} not fit: {self.misfit[0]}"
 
 
-def live_runs(
-    http: Client, name: str, version: int | None = None, where: Mapping[str, Any] | None = None
-) -> Iterator[RunView]:
-    """Yield the runs of a workflow that have not ended; ``where`` has values of cells."""
-    for status in LIVE:
+def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
+    """Yield all runs with one of these statuses; the filters are those of `Client.list`."""
+    for status in statuses:
         after = None
         while True:
-            page = http.list(
-                status, name, limit=PAGE, after=after, version=version, attributes=where
-            )
+            page = http.list(status, limit=PAGE, after=after, **filters)
             yield from page
             if len(page) < PAGE:
                 break
@@ -80,7 +76,7 @@ def live_histories(
     def place(run: RunView) -> tuple[int, int, str]:
         return run.version, run.events, run.waiting_for
 
-    runs = sorted(live_runs(http, name, version), key=place)
+    runs = sorted(all_runs(http, LIVE, name=name, version=version), key=place)
     alike = [[*group] for _, group in groupby(runs, place)] if sample else [[run] for run in runs]
     began = time.monotonic()
     for group in render.followed(alike, f"replaying the live runs of {name}", len(alike)):

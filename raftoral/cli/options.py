@@ -62,9 +62,16 @@ Attributes = Annotated[
     list[str] | None,
     typer.Option(
         "--attr",
-        "--where",
         metavar="CELL=JSON",
         help="Only runs where this searchable cell has this value (repeatable).",
+    ),
+]
+Where = Annotated[
+    str,
+    typer.Option(
+        "--where",
+        metavar="FILTER",
+        help='Only these runs, for example: error == "Timeout" or (age > 2h and cells.total >= 100).',
     ),
 ]
 _LAYOUT = "\n\t"

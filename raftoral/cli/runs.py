@@ -14,6 +14,7 @@ from raftoral.cli.options import (
     Attributes,
     RunIdArgument,
     Url,
+    Where,
     attributes_of,
     client,
     fail,
@@ -186,6 +187,7 @@ def list_(
         typer.Option("--until", metavar="INSTANT|SPAN", help="Only runs started before this time."),
     ] = None,
     attribute: Attributes = None,
+    where: Where = "",
     limit: Annotated[
         int, typer.Option("--limit", min=1, max=1000, help="The largest number of runs to list.")
     ] = 100,
@@ -207,6 +209,7 @@ def list_(
             started_after=moment(since, "--since"),
             started_before=moment(until, "--until"),
             attributes=attributes_of(attribute),
+            where=where,
         )
     from raftoral.cli import render
 

@@ -11,11 +11,10 @@ import typer
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
-    Attributes,
     OtherUndo,
     Sign,
     Url,
-    attributes_of,
+    Where,
     client,
     leaves_to_subcommand,
     refuse,
@@ -169,7 +168,7 @@ def migrate(
     run: Annotated[
         list[str] | None, typer.Option("--run", metavar="ID", help="Only this run; repeatable.")
     ] = None,
-    attribute: Attributes = None,
+    where: Where = "",
     other_undo: OtherUndo = False,
     node: Url = DEFAULT_URL,
 ) -> None:
@@ -179,13 +178,12 @@ def migrate(
     in the same way, as long as the older version still fits. Exit code 1: at least one run stayed.
     """
     from raftoral.cli import render
-    from raftoral.cli.fitting import live_runs
+    from raftoral.cli.fitting import LIVE, all_runs
     from raftoral.errors import RunConflict, RunEnded, Unavailable
 
     moved, stayed = 0, 0
     with client(node) as http:
-        where = attributes_of(attribute)
-        ids = run or [each.id for each in live_runs(http, name, old, where)]
+        ids = run or [each.id for each in all_runs(http, LIVE, name=name, version=old, where=where)]
         for each in render.followed(ids, f"moving the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)

@@ -22,6 +22,7 @@ from raftoral.errors import Forbidden, UnknownSchedule
 from raftoral.replay.effects.base import as_span
 from raftoral.runtime.views import (
     ClusterView,
+    CountView,
     DefinitionView,
     HistoryView,
     NodeView,
@@ -61,6 +62,9 @@ class RemoteEngine:
     async def nodes(self) -> list[NodeView]:
         return _views(await self._http.get("/v1/nodes"), "nodes", NodeView)
 
+    async def metrics(self) -> str:
+        return str((await self._http.get("/metrics"))["text"])
+
     async def definitions(self) -> list[DefinitionView]:
         return _views(await self._http.get("/v1/definitions"), "definitions", DefinitionView)
 
@@ -73,6 +77,7 @@ class Services:
         self.lookup = Lookup(http)
         self.histories = Histories(http)
         self.listing = Listing(http)
+        self.counts = Counts(http)
         self.queries = Queries(http)
         self.forking = Forking(http)
         self.schedules = Schedules(http)
@@ -230,9 +235,16 @@ class Listing(_Service):
             "version": wanted.version,
             "started_after": _moment(wanted.started_from),
             "started_before": _moment(wanted.started_before),
+            "where": wanted.where or None,
             "attributes": to_json(cells).decode() if cells else None,
         }
         return _views(await self._http.get("/v1/runs", query), "runs", RunView)
+
+
+class Counts(_Service):
+    async def count(self, by: list[str], where: str) -> list[CountView]:
+        query = {"by": ",".join(by), "where": where}
+        return _views(await self._http.get("/v1/counts", query, extra_s=60), "counts", CountView)
 
 
 class Queries(_Service):

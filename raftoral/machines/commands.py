@@ -736,6 +736,14 @@ class Revoke(Command):
     is_certificate: bool
 
 
+@command
+class CountRuns(Command):
+    """Count up to ``limit`` more runs by workflow; see `raftoral.machines.counting`."""
+
+    tag = "count"
+    limit: int
+
+
 ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
     Signal, SetAside, Update, CompleteCallback, BeatCallback,
@@ -743,7 +751,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
-    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke,
+    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, CountRuns,
 )  # fmt: skip
 
 decode: Final = Decoder(ALL).decode

@@ -18,6 +18,7 @@ from raftoral.machines import (
     generations,
     layout,
     lifecycle,
+    listing,
     mail,
     outbox,
     owners,
@@ -129,6 +130,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
     commands.TakeOver: owners.take_over,
     commands.HandOver: owners.hand_over,
     commands.Migrate: owners.migrate,
+    commands.CountRuns: listing.count_more,
     commands.OwnSlots: owners.own_slots,
 }
 

@@ -7,16 +7,20 @@ A list is read from the narrowest index that fits; the code that pages through i
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import Millis, RunId
-from raftoral.machines import layout, outbox, runs, search
+from raftoral.machines import counting, layout, outbox, runs, search
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import CountRuns
     from raftoral.machines.runs import Run
+    from raftoral.machines.step import Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,8 @@ class Filter:
     started_from: int | None = None
     started_before: int | None = None
     cells: dict[str, bytes] = field(default_factory=dict)
+    where: str = ""
+    """A filter of `raftoral.runtime.filters`; it needs the view of a run, so `fits` leaves it to the caller."""
 
     def fits(self, reader: Reader, run: Run) -> bool:
         """Return whether a run is wanted."""
@@ -110,3 +116,18 @@ def counts(reader: Reader) -> Counts:
 
     by_status = {each: of(each) for each in (*runs.LIVE, *runs.ENDED)}
     return Counts(by_status, outbox.count(reader), of("schedules"))
+
+
+def count_more(step: Step, command: CountRuns) -> Result:
+    """Count the next runs behind the cursor; see `raftoral.machines.counting`."""
+    txn, prefix = step.txn, layout.LISTS + layout.EVERYTHING
+    cursor = txn.get(counting.CURSOR) or prefix
+    if cursor != counting.ALL:
+        limit = max(1, min(command.limit, 10_000))
+        keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
+        txn.put(counting.CURSOR, keys[-1] if len(keys) == limit else counting.ALL)
+        for key in keys:
+            run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
+            assert run is not None, "an index names a run that is not there"
+            counting.add(txn, run, 1)
+    return ["ok"]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, trimmed, unpack, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import layout
+from raftoral.machines import counting, layout
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
 from raftoral.machines.layout import MEMBERS, SLOT_MAP
 from raftoral.replay.history import chained
@@ -204,6 +204,14 @@ def keep_generation(txn: Transaction, run: Run, ended_age: Millis) -> None:
 def put(txn: Transaction, new: Run, old: Run | None) -> None:
     """Store ``new`` in place of ``old`` and keep the indexes and counts in step."""
     txn.put(layout.record_key(new.id), new.encode())
+    if old is None or (old.status, old.name, old.started_at) != (
+        new.status,
+        new.name,
+        new.started_at,
+    ):
+        counting.add(txn, new, 1)
+        if old is not None:
+            counting.add(txn, old, -1)
     if old is not None:
         if (old.status, old.owner, old.held) == (new.status, new.owner, new.held):
             return
@@ -236,6 +244,7 @@ def remove(txn: Transaction, run: Run) -> None:
     """Remove a run's record and indexes; its sections, and `search.clear` before, are for the caller."""
     txn.delete(layout.record_key(run.id))
     layout.add(txn, run.status, -1)
+    counting.add(txn, run, -1)
     for key in _indexes(run):
         txn.delete(key)
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from raftoral.lint.mail import Mail
     from raftoral.lint.modules import Project
+    from raftoral.registry.interceptors import Interceptor
 
 _sound: WeakKeyDictionary[Workflow[Any, Any], Mail] = WeakKeyDictionary()
 """What the workflows take that passed the lint: one is registered more than once in tests."""
@@ -43,7 +44,8 @@ class Registry:
 
     ``Registry(workflows=[order], activities=[charge, ship])``, or by decorator:
     ``@registry.activity("payments.charge")`` and ``@registry.workflow("order", version=1)``.
-    ``queues`` are those that no activity names as its own. A name that is taken is a `UsageError`. A workflow whose code no replay could repeat is a
+    ``queues`` are those that no activity names as its own; ``interceptors`` are plugins.
+    A name that is taken is a `UsageError`. A workflow whose code no replay could repeat is a
     `DefinitionRefused` that shows the lines (see `raftoral lint`); where you know better, say so at
     the line: ``# raftoral: allow RPY10 because ...``. ``lint=False`` registers without looking.
     """
@@ -54,8 +56,10 @@ class Registry:
         workflows: Iterable[Workflow[Any, Any]] = (),
         activities: Iterable[Activity[Any, Any]] = (),
         queues: Iterable[Queue] = (),
+        interceptors: Iterable[Interceptor] = (),
         lint: bool = True,
     ) -> None:
+        self.interceptors = list(interceptors)
         self._lint = lint
         self._project: Project | None = None
         self.workflows: dict[tuple[str, int], Workflow[Any, Any]] = {}

@@ -27,6 +27,7 @@ class Loader:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
+        self.interceptors = registry.interceptors
 
     def place_of(self, effect: Compute[Any]) -> Place | None:
         """Return the place in a queue where each attempt of a call waits; None if it waits in none."""

@@ -234,6 +234,8 @@ class BlockingCalls(ABC):
     check_token = blocking(Calls.check_token)
     revoke_token = blocking(Calls.revoke_token)
     revoke_certificate = blocking(Calls.revoke_certificate)
+    count = blocking(Calls.count)
+    metrics = blocking(Calls.metrics)
     status = blocking(Calls.status)
     list = blocking(Calls.list)
 

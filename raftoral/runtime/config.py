@@ -72,6 +72,7 @@ class NodeConfig:
     zone: str = ""
     dev: bool = False
     deploy_key: str | None = None
+    grpc: str = ""
     trust: str = "none"
     origins: tuple[str, ...] = ()
     https: bool = False

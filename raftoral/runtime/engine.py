@@ -113,6 +113,7 @@ class Engine:
         self._attempts = Attempts(
             registry, application, config.activity_threads, config.activity_processes
         )
+        self.tally = self._attempts.tally
         self.incarnation = self._parts.unique()
         self.is_settled = False
         """Whether group 0 knows this node as it is now: the start is over, and the stop has not begun."""
@@ -294,12 +295,12 @@ class Engine:
             self._watchdog,
             self.executors,
             self._parts.unique,
-            self._condition,
+            self.condition,
             self.wall,
         )
         self.services.routing.serve("group.show", partial(serve_groups, self))
         self.host.on_peer_lost = self.services.peer_lost
-        self.host.on_leadership = self.services.leads
+        self.host.on_leadership = self._leads
         self.host.members_of = self._members_of
         for group in store.groups():
             if group != MANAGEMENT:
@@ -330,7 +331,7 @@ class Engine:
                 await self._seeds.ask()
             await asyncio.sleep(SEEK_EVERY_S)
 
-    def _condition(self) -> Condition:
+    def condition(self) -> Condition:
         """Return what this machine is like now."""
         room, tls = self._parts.room(), self._tls
         if tls is None:
@@ -372,6 +373,12 @@ class Engine:
         """Return the nodes of the cluster."""
         gaps = await self.services.versions.gaps()
         return node_views(self, (await groups_of_all(self)).owned, gaps)
+
+    async def metrics(self) -> str:
+        """Return the metrics of this node."""
+        from raftoral.runtime.metrics import metrics_of  # Late: many nodes are never asked.
+
+        return await metrics_of(self)
 
     async def definitions(self) -> list[DefinitionView]:
         """Return every deployed version."""
@@ -432,6 +439,10 @@ class Engine:
         told = cast("Sequence[execution.Event]", events)
         self.executors[group].applied(told)
         self.services.applied(group, told)
+
+    def _leads(self, group: GroupId, leads: bool) -> None:
+        self.tally.elections += leads
+        self.services.leads(group, leads)
 
     def _take_revoked(self) -> None:
         if self._tls is not None:
@@ -573,6 +584,7 @@ class Engine:
             executor.close()
         if hasattr(self, "services"):
             await self.services.permits.rest()
+            await self.services.reporting.rest()
             self.services.close()
         if hasattr(self, "host"):
             self.host.stop()

@@ -9,15 +9,17 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from uuid import uuid4
 
 from raftoral.codec import pack
 from raftoral.convert import result_type, to_plain
 from raftoral.errors import UsageError
+from raftoral.registry.interceptors import Interceptor, Sending, incoming, nested
 from raftoral.registry.python import as_input
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.replay.effects.queues import PRIORITY, place_in
 from raftoral.runtime.runs import Run
-from raftoral.runtime.views import SpecView, TokenView
+from raftoral.runtime.views import CountView, SpecView, TokenView
 from raftoral.security.tokens import checked_scopes, digest_of, new_token
 from raftoral.values import millis_of, millis_since_epoch
 
@@ -73,6 +75,17 @@ class RunCalls(Asking):
 
     async def _bring(self, workflow: Workflow[Any, Any]) -> None:
         """Deploy a workflow that is to be started, where that is done without being asked for."""
+
+    def _interceptors(self) -> Sequence[Interceptor]:
+        return ()
+
+    async def _send(
+        self, kind: str, run: str, name: str, work: Callable[[Engine], Coroutine[Any, Any, T]]
+    ) -> T:
+        if not (plugins := self._interceptors()):
+            return await self._ask(work)
+        with nested(each.send(Sending(kind, run, name, incoming.get({}))) for each in plugins):
+            return await self._ask(work)
 
     # -------------------------------------------------------------- starting and ending
     @overload
@@ -155,7 +168,12 @@ class RunCalls(Asking):
             await self._bring(code)
         given = {} if input is None else input
         place = None if queue is None else place_in(queue, key, priority)
-        run_id = await self._ask(
+        if id is None and self._interceptors():
+            id = f"{name}-{uuid4().hex[:12]}"  # They are to know it.
+        run_id = await self._send(
+            "start",
+            id or "",
+            name,
             lambda engine: engine.services.requests.start(
                 name,
                 given,
@@ -165,7 +183,7 @@ class RunCalls(Asking):
                 request=request,
                 code=code,
                 place=place,
-            )
+            ),
         )
         return Run(self, run_id, kind)
 
@@ -234,7 +252,12 @@ class RunCalls(Asking):
         Raises `InvalidInput` if the workflow has no signal with this name, or if ``payload`` does not
         fit the declared type, and `UnknownRun` if the run does not exist (yet).
         """
-        await self._ask(lambda engine: engine.services.requests.signal(run_id, signal, payload, id))
+        await self._send(
+            "signal",
+            run_id,
+            signal,
+            lambda engine: engine.services.requests.signal(run_id, signal, payload, id),
+        )
 
     async def update(
         self,
@@ -250,8 +273,11 @@ class RunCalls(Asking):
         Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects it,
         `RunEnded` if the run ends before it answers, and `TimeoutError` after ``timeout`` seconds.
         """
-        return await self._ask(
-            lambda engine: engine.services.requests.update(run_id, update, payload, id, timeout)
+        return await self._send(
+            "update",
+            run_id,
+            update,
+            lambda engine: engine.services.requests.update(run_id, update, payload, id, timeout),
         )
 
     async def cancel(self, id: str, *, reason: str = "", request: str | None = None) -> None:
@@ -366,6 +392,14 @@ class RunCalls(Asking):
         """
         return self._each(lambda engine: engine.services.histories.follow(id, generation, position))
 
+    async def count(self, *by: str, where: str = "") -> list[CountView]:
+        """Return numbers of runs, the largest first: by ``status``, ``workflow``, both or none; or by ``step``.
+
+        By step it counts live runs, each at the oldest step that it waits for. Counts are kept up to date, so this reads
+        no run, unless you give a filter as for `list`. They may be slightly old.
+        """
+        return await self._ask(lambda engine: engine.services.counts.count([*by], where))
+
     # Last, because its name hides the type `list` from annotations behind it.
     async def list(
         self,
@@ -378,11 +412,13 @@ class RunCalls(Asking):
         started_after: datetime | None = None,
         started_before: datetime | None = None,
         attributes: Mapping[str, Any] | None = None,
+        where: str = "",
     ) -> list[RunView]:
         """Return runs, newest first. For the next page, give the last id as ``after``.
 
         Arguments that are None do not filter. ``started_after`` is inclusive. ``attributes`` maps
-        cells to their required values; the workflow must name these cells in ``search``.
+        cells to their required values; the workflow must name these cells in ``search``. ``where`` is a
+        filter such as ``error == "Timeout" or (age > 2h and cells.total >= 100EUR)``; `InvalidInput` for a bad one.
         """
         from raftoral.machines.listing import Filter  # Late, because most commands do without it.
 
@@ -390,7 +426,7 @@ class RunCalls(Asking):
             path: pack(to_plain(value), floats=True) for path, value in (attributes or {}).items()
         }
         wanted = Filter(
-            status, name, version, _moment(started_after), _moment(started_before), cells
+            status, name, version, _moment(started_after), _moment(started_before), cells, where
         )
         return await self._ask(lambda engine: engine.services.listing.page(wanted, limit, after))
 
@@ -619,6 +655,10 @@ class ClusterCalls(Asking):
     async def status(self) -> ClusterView:
         """Return the cluster as this node sees it."""
         return await self._ask(lambda engine: engine.view())
+
+    async def metrics(self) -> str:
+        """Return the metrics of this node in the text format of Prometheus, as ``/metrics`` does."""
+        return await self._ask(lambda engine: engine.metrics())
 
     def backup(self) -> AsyncIterator[bytes]:
         """Yield the bytes of a backup of the whole cluster as it is now; `raftoral restore` reads them.

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from concurrent import futures
     from types import TracebackType
 
+    from raftoral.registry.interceptors import Interceptor
     from raftoral.replay.effects import Span
     from raftoral.runtime.runs import Run
     from raftoral.runtime.views import DefinitionView
@@ -56,6 +57,7 @@ class Node(Calls):
       or ``unix:PATH`` for a Unix socket. None: there is no HTTP API.
     - ``trust``: who needs no token there: ``none``; this ``user`` on loopback, as with ``dev``; or ``all``, behind a
       proxy that checks who asks. ``origins`` are the web pages that may call the API.
+    - ``grpc``: where the same API listens for gRPC; it needs the extra ``grpc``.
     - ``https``: serve it by TLS, with the certificate of ``tls``, or with ``https_cert`` and ``https_key``.
     - ``join``: the addresses of the nodes, or a DNS name that stands for all of them; the same for every
       node. Empty for the first node, if it founds the cluster alone.
@@ -99,6 +101,7 @@ class Node(Calls):
         zone: str = "",
         dev: bool = False,
         deploy_key: str | Path | None = None,
+        grpc: str | None = None,
         trust: str = "none",
         origins: Sequence[str] = (),
         https: bool = False,
@@ -127,6 +130,7 @@ class Node(Calls):
             id_retention=as_span(id_retention),
             zone=zone,
             dev=dev,
+            grpc=grpc or "",
             trust=trust,
             origins=(origins,) if isinstance(origins, str) else tuple(origins),
             https=https or bool(https_cert),
@@ -257,6 +261,9 @@ class Node(Calls):
         # Here and not in a thread of a pool: there is none any more when the interpreter ends.
         thread.join()
         loop.close()
+
+    def _interceptors(self) -> Sequence[Interceptor]:
+        return self.registry.interceptors
 
     async def check_certificate(self, serial: str) -> None:
         """Raise `Unauthenticated` if a certificate is revoked; for the node's own server."""

@@ -137,6 +137,9 @@ SETTINGS: Final = (
     Setting("advertise", ADDRESS, None, "What peers call this node, if not the address of listen."),
     Setting("http", HTTP_ADDRESS, HTTP, "Where the HTTP API listens."),
     Setting(
+        "grpc", ADDRESS, None, "Where the same API listens for gRPC; it needs the extra `grpc`."
+    ),
+    Setting(
         "trust",
         TEXT,
         "none",

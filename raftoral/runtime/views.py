@@ -357,3 +357,13 @@ class TokenView:
     created_at: int
     expires_at: int
     state: str
+
+
+@dataclass(frozen=True, slots=True)
+class CountView:
+    """A number of runs, and what they have in common; what they were not counted by is empty."""
+
+    runs: int
+    status: str = ""
+    workflow: str = ""
+    step: str = ""

@@ -14,10 +14,12 @@ from raftoral.runtime.background.comparing import Comparing
 from raftoral.runtime.background.drafts import Drafts
 from raftoral.runtime.background.firing import Firing
 from raftoral.runtime.background.outbox import Outboxes
+from raftoral.runtime.background.reporting import Reporting
 from raftoral.runtime.background.tending import Tending
 from raftoral.runtime.services.access import Access
 from raftoral.runtime.services.backups import Backups
 from raftoral.runtime.services.conditions import Conditions
+from raftoral.runtime.services.counts import Counts
 from raftoral.runtime.services.deploying import Deploying
 from raftoral.runtime.services.edits import Edits
 from raftoral.runtime.services.forking import Forking
@@ -76,7 +78,8 @@ class Services:
         edits = Edits(self.routing, loader, watchdog) if config.dev else None
         self.definitions = Deploying(self.routing, edits, _verifier(config.deploy_key))
         self.lookup = Lookup(self.routing, self.subscriptions, executors)
-        self.listing = Listing(self.routing, self.lookup)
+        self.listing = Listing(self.routing, self.lookup, lambda: host.stamp_now(MANAGEMENT))
+        self.counts = Counts(self.routing, self.listing, executors)
         self.versions = Versions(
             self.routing, self.listing, loader, self.lookup, self.definitions, executors
         )
@@ -100,6 +103,7 @@ class Services:
         self._outboxes = Outboxes(self.routing, self.starts, self.lookup)
         self._firing = Firing(self.routing, host.stamp_now)
         self._tending = Tending(self.routing, self.permits, host.stamp_now)
+        self.reporting = Reporting(self.routing, self.histories, loader.interceptors)
         self._drafts = Drafts(host, self.versions)
 
     # -------------------------------------------------------------- what happens
@@ -107,6 +111,7 @@ class Services:
         """Take what an execution group has just applied."""
         self.subscriptions.applied(group, events)
         self._tending.applied(group, events)
+        self.reporting.applied(group, events)
         if any(isinstance(event, execution.OutboxGrew) for event in events):
             self._outboxes.grew(group)
         if any(isinstance(event, execution.ScheduleChanged) for event in events):
@@ -129,6 +134,7 @@ class Services:
         """The connection to a peer is lost."""
         self.subscriptions.peer_lost(node)
         self.releases.peer_lost(node)
+        self.reporting.peer_lost(node)
         self.conditions.peer_lost(node)
 
     def tick(self) -> None:

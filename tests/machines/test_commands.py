@@ -76,6 +76,7 @@ EVERY: list[Command] = [
     commands.DeployAll([b"new"], ["ab"], "ann", "for the sale"),
     commands.SetStanding("order", 2, "active", "ann", "slowly", 10),
     commands.Enact("order", 2),
+    commands.CountRuns(2),
     commands.AddToken("ab" * 32, "ci", ["read"], 1_000),
     commands.Revoke("ab" * 6, False),
 ]

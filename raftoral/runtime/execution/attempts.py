@@ -24,10 +24,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.errors import WorkflowFailed
 from raftoral.owner import deciding
+from raftoral.registry.interceptors import Attempting, attempting, intercepted
 from raftoral.replay.context import ActivityContext, attempt_context, for_next_attempt
 from raftoral.replay.failures import as_error, raised
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import visible
+from raftoral.runtime.execution.tally import Tally
 from raftoral.runtime.execution.threads import Threads
 from raftoral.runtime.execution.workers import Job, Workers, request_of
 
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
     from raftoral.errors import RaftoralError
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Compute
-    from raftoral.replay.history import Failure
+    from raftoral.replay.history import Failure, RunStarted
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.activities")
@@ -171,6 +173,7 @@ class Attempts:
         self._threads = Threads(threads)
         self._workers = Workers(processes)
         self._interrupts = False
+        self.tally = Tally()
 
     def clock(self) -> float:
         """Return the monotonic seconds that limits are counted in."""
@@ -184,6 +187,7 @@ class Attempts:
         token: Any,
         parts: Parts = lambda _parts: None,
         gone: Callable[[], None] | None = None,
+        started: RunStarted | None = None,
     ) -> Attempt:
         """Begin one attempt; ``done`` is called once, in a later turn, unless it is cancelled.
 
@@ -193,6 +197,16 @@ class Attempts:
         later if it is in a thread, or will never run.
         """
         attempt = Attempt(self, effect, context, done, token, gone)
+        workflow, generation = (started.name, started.generation) if started else ("", 0)
+        about = Attempting(
+            context.run_id,
+            workflow,
+            generation,
+            context.path,
+            effect.call.activity,
+            context.attempt,
+        )
+        attempt.variables.run(attempting.set, about)
         try:
             self._begin(attempt, parts)
         except Exception as error:
@@ -220,6 +234,8 @@ class Attempts:
         attempt.context.memory.settle = partial(self._settle, attempt, parts)
         args, kwargs = _copied(call.args, call.kwargs)
         attempt.call = partial(function, *args, **kwargs)
+        if plugins := self._registry.interceptors:
+            attempt.call = intercepted(attempt.call, plugins, attempt.variables[attempting])
         attempt.variables.run(attempt_context.set, attempt.context)
         if inspect.iscoroutinefunction(function):
             self._to_application(attempt)
@@ -346,6 +362,11 @@ class Attempts:
                     outcome = None  # It failed because this node stops, as far as anybody knows.
                 if outcome is not None and not outcome.ok and outcome.value != deciding.STOPPED:
                     report(attempt, outcome)
+                    self.tally.failed(attempt.effect.call.activity, as_error(outcome.value).name)
+                now = self._loop.time()
+                self.tally.attempts[attempt.effect.call.activity].add(
+                    now - (attempt.begun_at or now)
+                )
                 self._over(attempt)
                 if outcome is not None and not outcome.ok:
                     failure = cast("Failure", outcome.value)
@@ -449,6 +470,8 @@ class _Crossing:
         self._receive = receive
         self._things: deque[Any] = deque()
         self._woken = False
+        self._context = copy_context()
+        """Not that of the sender: the node and the next attempt must not inherit the run or the span of an attempt."""
 
     def send(self, thing: Any) -> bool:
         """Hand ``thing`` over; False if the loop is closed."""
@@ -456,7 +479,7 @@ class _Crossing:
         if not self._woken:
             self._woken = True
             with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._turn)
+                self._loop.call_soon_threadsafe(self._turn, context=self._context)
         return not self._loop.is_closed()
 
     def _turn(self) -> None:
@@ -505,4 +528,5 @@ def report(attempt: Attempt, outcome: Outcome) -> None:
         " and will be repeated" if again else "",
         visible(str(failure)),
         exc_info=outcome.error,
+        extra=attempt.variables[attempting]._asdict(),
     )

@@ -218,6 +218,7 @@ class Driver:
             (live, path),
             self._parts_done,
             None if permit is None else permit.give_back,
+            live.core.replay.started if live.core.replay else None,
         )
 
     def end_what_rests(self, live: Live) -> None:

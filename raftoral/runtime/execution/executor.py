@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections import Counter, OrderedDict
 from contextlib import suppress
 from functools import lru_cache
@@ -29,7 +30,7 @@ from raftoral.machines import execution, runs
 from raftoral.machines.commands import TakeOver
 from raftoral.machines.placement import home_of
 from raftoral.owner.core import Committed, MailArrived, OwnerChanged, Parked, RunOwner, TimeReached
-from raftoral.replay.history import Logged, RunStarted, decode, is_log
+from raftoral.replay.history import ActivityEnded, Logged, RunStarted, decode, is_kind, is_log
 from raftoral.replay.interpreter import Replay, undone_otherwise
 from raftoral.runtime.execution import stuck
 from raftoral.runtime.execution.agenda import Agenda
@@ -96,6 +97,11 @@ def _asleep(owner: NodeId, waiting_for: str = "") -> Asleep:
     return Asleep(owner, waiting_for)
 
 
+def _about(run: Run) -> dict[str, str]:
+    """Return the fields of a log record about a run."""
+    return {"run": run.id, "workflow": run.name}
+
+
 class Executor:
     """The runs of one group on one node. All methods belong to the node's loop."""
 
@@ -117,6 +123,7 @@ class Executor:
         self._node = node
         self._port = port
         self._loader = loader
+        self._tally = attempts.tally
         self._watchdog = watchdog
         self.generators_max = generators_max
         self._loop = asyncio.get_running_loop()
@@ -193,6 +200,19 @@ class Executor:
     def owners(self) -> Counter[NodeId]:
         """Return how many live runs each node owns."""
         return Counter(map(self._owner_of, chain(self.live, self.asleep)))
+
+    def steps(self) -> Counter[str]:
+        """Return how many runs of this node wait for each step; all turns of a loop count as one."""
+        own = Counter(
+            self.waiting_for(each)
+            for each in chain(self.live, self.asleep)
+            if self._owner_of(each) == self._node
+        )
+        found: Counter[str] = Counter()
+        for text, number in own.items():
+            kind, _, path = re.split(r" = | \(|, and ", text)[0].partition(" ")
+            found[f"{kind} {path.rpartition('/')[2].partition('#')[0]}".strip()] += number
+        return found
 
     def _owner_of(self, run_id: RunId) -> NodeId:
         """Return the owner of a run; `NOBODY` if the run is not live."""
@@ -292,7 +312,7 @@ class Executor:
             # One run must not stop the others: even a KeyboardInterrupt here is the workflow's own.
             core.stuck = stuck.raised(live.id, error)
         if core.stuck:
-            log.error("run %s stops on this node: %s", live.id, core.stuck)
+            log.error("run %s stops on this node: %s", live.id, core.stuck, extra=_about(core.run))
             self._drop(live)
 
     def _try_later(self, live: Live) -> None:
@@ -344,7 +364,13 @@ class Executor:
                         self._agenda.add(run.id)
                         if run.owner != self._node:
                             self._young[run.id] = self._loop.time()
+                        else:
+                            self._tally.started[run.name] += 1
                 case execution.OwnerChanged(run, lost):
+                    self._tally.taken_over += run.owner == self._node and lost not in (
+                        NOBODY,
+                        self._node,
+                    )
                     self._owner_changed(run, lost)
                 case execution.Parked(run):
                     self._parked(run)
@@ -354,7 +380,7 @@ class Executor:
                     self._regenerated(run)
                 case execution.Warned(run_id, text):
                     if self._owner_of(run_id) == self._node:
-                        log.warning("run %s: %s", run_id, text)
+                        log.warning("run %s: %s", run_id, text, extra={"run": run_id})
                 case execution.Forgotten() | execution.Answered():
                     pass  # The subscriptions wake those that wait for it.
                 case execution.OutboxGrew() | execution.ScheduleChanged():
@@ -387,6 +413,9 @@ class Executor:
     def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
         if run.owner == self._node:
             self._write_log(run, events)
+            self._tally.steps[run.name] += sum([is_kind(data, ActivityEnded) for data in events])
+            if not run.live:
+                self._tally.ended[run.name, run.status] += 1
         live = self.live.get(run.id)
         if not run.live:
             self._slow.pop(run.id, None)
@@ -413,7 +442,7 @@ class Executor:
     def _owner_changed(self, run: Run, lost: NodeId) -> None:
         self._agenda.add_backlog((run.id,))
         if not run.owner:
-            log.warning("run %s is parked: %s", run.id, run.reason)
+            log.warning("run %s is parked: %s", run.id, run.reason, extra=_about(run))
         if (asleep := self.asleep.get(run.id)) is not None:
             self.asleep[run.id] = _asleep(run.owner, asleep.waiting_for)
         live = self.live.get(run.id)
@@ -448,7 +477,7 @@ class Executor:
         for data in filter(is_log, events):
             line = decode(data)
             assert isinstance(line, Logged)
-            log.info("run %s: %s", run.id, line.text)
+            log.info("run %s: %s", run.id, line.text, extra={**_about(run), "step": line.path})
 
     # -------------------------------------------------------------- looking at runs
     def _work(self) -> None:
@@ -533,7 +562,13 @@ class Executor:
         ):
             return False
         if why := self._loader.missing(new) or self._unfit(live, new, other_undo=True):
-            log.warning("run %s stays on the code that %s had before: %s", run.id, new, why)
+            log.warning(
+                "run %s stays on the code that %s had before: %s",
+                run.id,
+                new,
+                why,
+                extra=_about(run),
+            )
             live.unfit = new.meaning_hash
             return False
         self._driver.migrate(live, new, index).add_done_callback(lambda f: f.exception())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Protocol
 
 from raftoral.errors import ProposalDropped, UnknownDefinition
@@ -87,6 +88,7 @@ class GroupPort:
         self._engine = engine
         self._host = engine.host
         self._group = group
+        self._clock = asyncio.get_running_loop().time
 
     @property
     def reader(self) -> Reader:
@@ -98,7 +100,13 @@ class GroupPort:
         if self._is_full():
             tell(ProposalDropped("the disks of the group are full; this is tried again"))
             return
-        self._host.submit(self._group, command, self._engine.config.request_timeout_s, tell)
+        began = self._clock()
+
+        def timed(answer: Result | RaftoralError) -> None:
+            self._engine.tally.commits.add(self._clock() - began)
+            tell(answer)
+
+        self._host.submit(self._group, command, self._engine.config.request_timeout_s, timed)
 
     def now(self) -> Millis:
         """Return the group's clock."""

@@ -8,6 +8,7 @@ behind the last run seen, over all groups.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from heapq import merge
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -21,6 +22,8 @@ from raftoral.runtime.services.routing import from_wire, to_wire
 from raftoral.runtime.views import RunView, plain_run, run_of
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftoral.ids import GroupId, NodeId
     from raftoral.machines.runs import Run
     from raftoral.runtime.services.lookup import Lookup
@@ -44,7 +47,8 @@ class Place(NamedTuple):
 class Listing:
     """The lists of one node."""
 
-    def __init__(self, routing: Routing, lookup: Lookup) -> None:
+    def __init__(self, routing: Routing, lookup: Lookup, now: Callable[[], Millis]) -> None:
+        self._now = now
         self._routing = routing
         self._lookup = lookup
         routing.serve("run.list", self._serve_list)
@@ -69,6 +73,8 @@ class Listing:
     ) -> list[RunView]:
         """Return the newest runs of some groups that are here."""
         self._routing.check_here(groups)
+        wanted, fits = _narrowed(wanted)
+        now = self._now()
         states = {group: self._routing.state(group) for group in groups}
         runs = merge(
             *(
@@ -80,8 +86,8 @@ class Listing:
         )
         found: list[RunView] = []
         for seen, (group, run) in enumerate(runs, start=1):
-            if wanted.fits(states[group], run):
-                found.append(self._lookup.view(group, run))
+            if wanted.fits(states[group], run) and fits(view := self._lookup.view(group, run), now):
+                found.append(view)
                 if len(found) == limit:
                     break
             if seen % LIST_SLICE == 0:
@@ -134,4 +140,26 @@ def _place(view: RunView) -> Place:
 
 
 def _plain(wanted: Filter) -> Value:
-    return {name: getattr(wanted, name) for name in Filter.__slots__}
+    """Nodes of the release before know no ``where``."""
+    return {
+        name: getattr(wanted, name) for name in Filter.__slots__ if name != "where" or wanted.where
+    }
+
+
+def _narrowed(wanted: Filter) -> tuple[Filter, Callable[[RunView, int], bool]]:
+    """Return a filter with what an index can find of its text, and the test of the whole text."""
+    if not wanted.where:
+        return wanted, lambda _run, _now: True
+    from raftoral.runtime.filters import CELL, where_of  # Late: it loads the parser.
+
+    where = where_of(wanted.where)
+    status, name = (
+        wanted.status or where.equal.get("status"),
+        wanted.name or where.equal.get("workflow"),
+    )
+    cells = {
+        key.removeprefix(CELL): pack(value)
+        for key, value in where.equal.items()
+        if key.startswith(CELL)
+    }
+    return replace(wanted, status=status, name=name, cells=cells | wanted.cells), where.fits

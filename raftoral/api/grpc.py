@@ -1,0 +1,195 @@
+"""The operations of the HTTP API by gRPC, with reflection and health checks. The extra ``grpc``.
+
+A call becomes a request for the handler of its endpoint, so scopes, hidden values and the audit log are the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote, urlencode
+
+from starlette.requests import Request
+
+from raftoral.api.app import perform
+from raftoral.api.failures import problem_of, status_of
+from raftoral.api.guard import BODY_BYTES_MAX
+from raftoral.codec import MEDIA_TYPE, pack
+from raftoral.errors import RaftoralError, Unavailable, UsageError
+from raftoral.security.tls import Watched
+from raftoral.transport.addresses import is_loopback, split_address
+from raftoral.transport.descriptors import connections_max
+
+try:
+    import grpc
+    from grpc_health.v1 import health_pb2, health_pb2_grpc
+    from grpc_reflection.v1alpha import reflection
+
+    from raftoral.api import proto
+except ImportError:
+    raise UsageError("--grpc needs more packages: pip install 'raftoral[grpc]'") from None
+
+if TYPE_CHECKING:
+    from raftoral.api.endpoints import Endpoint
+    from raftoral.runtime.node import Node
+    from raftoral.security.tls import TlsFiles
+
+_CODES: Final = {
+    400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED", 404: "NOT_FOUND", 410: "NOT_FOUND",
+    409: "FAILED_PRECONDITION", 422: "FAILED_PRECONDITION", 413: "RESOURCE_EXHAUSTED", 502: "UNAVAILABLE",
+    503: "UNAVAILABLE",
+}  # fmt: skip
+_HEADERS: Final = ("authorization", "traceparent", "tracestate")
+
+
+@asynccontextmanager
+async def serve(node: Node) -> AsyncIterator[str]:
+    """Serve at the address of the node's setting ``grpc`` while the context is open; the value is ``HOST:PORT``."""
+    config, files = node.config, node.config.https_files
+    if not (files or config.insecure or is_loopback(split_address(config.grpc)[0])):
+        raise UsageError(
+            f"--grpc {config.grpc} would send tokens in the clear; add --https, or --insecure"
+        )
+    limits = {
+        "grpc.max_receive_message_length": BODY_BYTES_MAX,
+        "grpc.max_allowed_incoming_connections": connections_max() // 2,
+        "grpc.so_reuseport": 0,
+    }
+    server = grpc.aio.server(options=[*limits.items()])
+    methods = {name: _Method(node, name, each).handler() for name, each in proto.METHODS.items()}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(proto.SERVICE, methods)])
+    health_pb2_grpc.add_HealthServicer_to_server(_Health(node), server)
+    proto.POOL.AddSerializedFile(health_pb2.DESCRIPTOR.serialized_pb)
+    reflection.enable_server_reflection(
+        [proto.SERVICE, "grpc.health.v1.Health"], server, proto.POOL
+    )
+    try:
+        port = (
+            server.add_secure_port(config.grpc, _credentials(files))
+            if files
+            else server.add_insecure_port(config.grpc)
+        )
+    except RuntimeError:
+        raise Unavailable(f"cannot listen for gRPC on {config.grpc}; is the port in use?") from None
+    await server.start()
+    try:
+        yield f"{config.grpc.rpartition(':')[0]}:{port}"
+    finally:
+        await server.stop(1)
+
+
+def _credentials(files: TlsFiles) -> Any:
+    """Return credentials that follow their files."""
+    watched = Watched(files.key, files.cert)
+
+    def read() -> Any:
+        try:
+            return grpc.ssl_server_certificate_configuration(
+                [(Path(files.key).read_bytes(), Path(files.cert).read_bytes())]
+            )
+        except OSError as error:
+            raise UsageError(f"cannot read {error.filename}: {error.strerror}") from None
+
+    return grpc.dynamic_ssl_server_credentials(
+        read(), lambda: read() if watched.changed() else None
+    )
+
+
+class _Method:
+    def __init__(self, node: Node, name: str, endpoint: Endpoint) -> None:
+        self._node, self._name, self._endpoint = node, name, endpoint
+        self._asked, self._answer = proto.classes_of(name)
+        trusted = "any caller" if node.config.trust == "all" else ""
+        self._app = SimpleNamespace(
+            state=SimpleNamespace(trusted=trusted, stopping=asyncio.Event())
+        )
+
+    def handler(self) -> Any:
+        if self._endpoint.stream or self._endpoint.answer is bytes:
+            return grpc.unary_stream_rpc_method_handler(
+                self._many, self._asked.FromString, self._answer.SerializeToString
+            )
+        return grpc.unary_unary_rpc_method_handler(
+            self._one, self._asked.FromString, self._answer.SerializeToString
+        )
+
+    async def _one(self, asked: Any, context: Any) -> Any:
+        (answer,) = [each async for each in self._many(asked, context)]
+        return answer
+
+    async def _many(self, asked: Any, context: Any) -> AsyncIterator[Any]:
+        try:
+            answer: Any = await perform(self._node, self._endpoint, self._request(asked, context))
+            if self._endpoint.answer is bytes:
+                async for part in answer.body_iterator:
+                    yield self._answer(data=part)
+            elif isinstance(answer, AsyncIterator):
+                async for message in answer:
+                    yield self._answer(**proto.fields_of(message.body, self._answer.DESCRIPTOR))
+            else:
+                yield self._answer(**proto.fields_of(answer, self._answer.DESCRIPTOR))
+        except Exception as error:
+            problem = problem_of(error, self._name)
+            code = _CODES.get(
+                status_of(error) if isinstance(error, RaftoralError) else 500, "INTERNAL"
+            )
+            await context.abort(
+                grpc.StatusCode[code],
+                problem["message"][:2_000],
+                (("raftoral-code", problem["code"]),),
+            )
+
+    def _request(self, asked: Any, context: Any) -> Request:
+        endpoint, given = self._endpoint, proto.plain_of(asked)
+        parts = {name: given.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
+        query = {name: given.pop(name) for name, _ in endpoint.query if name in given}
+        headers = [
+            (key.encode(), value.encode())
+            for key, value in context.invocation_metadata()
+            if key in _HEADERS
+        ]
+
+        async def receive() -> dict[str, Any]:
+            return {
+                "type": "http.request",
+                "body": pack(given, floats=True, bytes_max=BODY_BYTES_MAX),
+            }
+
+        scope = {
+            "type": "http",
+            "app": self._app,
+            "method": endpoint.method,
+            "path": endpoint.path.format(**parts),
+            "path_params": parts,
+            "query_string": urlencode(query).encode(),
+            "headers": [*headers, (b"content-type", MEDIA_TYPE.encode())],
+            "client": (f"{unquote(context.peer())} by gRPC", 0),
+        }
+        return Request(scope, receive)
+
+
+class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
+    """Says what `/readyz` says. Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    async def Check(self, asked: Any, context: Any) -> Any:  # noqa: N802 - the protocol's name
+        if asked.service not in ("", proto.SERVICE):
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"the service is {proto.SERVICE}")
+        try:
+            is_ready = not (await self._node.status()).waiting
+        except Unavailable:
+            is_ready = False
+        return health_pb2.HealthCheckResponse(status="SERVING" if is_ready else "NOT_SERVING")
+
+    async def Watch(self, asked: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+        last = None
+        while True:
+            if (now := await self.Check(asked, context)) != last:
+                yield (last := now)
+            await asyncio.sleep(1)

@@ -1,0 +1,140 @@
+"""The gRPC service as it follows from the table of endpoints, and its messages from and to JSON.
+
+A method is named for its handler. Its request has the parts of the path, the query and the body as fields. A value of
+the application (input, payload, result) is a string with JSON, since protobuf's own `Value` would round numbers.
+Fields are numbered in their order, so new ones go last; a test compares the numbers with `docs/raftoral.proto`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+from raftoral.api.app import ENDPOINTS
+from raftoral.convert import from_json, json_schema, to_json
+
+if TYPE_CHECKING:
+    from raftoral.api.endpoints import Endpoint
+
+PACKAGE: Final = "raftoral.v1"
+SERVICE: Final = f"{PACKAGE}.Raftoral"
+_SCALARS: Final = {
+    "string": Field.TYPE_STRING,
+    "integer": Field.TYPE_INT64,
+    "boolean": Field.TYPE_BOOL,
+    "bytes": Field.TYPE_BYTES,
+}
+JSON: Final = "_json"
+"""The end of the name of a field that holds JSON."""
+
+METHODS: Final = {
+    each.name.title().replace("_", ""): each for each in ENDPOINTS if each.path.startswith("/v1/")
+}
+
+
+def path_fields(endpoint: Endpoint) -> dict[str, str]:
+    """Return the field for each part of a path; ``id`` is called `run` or `schedule`, since bodies have an id too."""
+    noun = endpoint.path.split("/")[2].removesuffix("s")
+    return {name: noun if name == "id" else name for name in re.findall(r"{(\w+)}", endpoint.path)}
+
+
+def _described() -> FileDescriptorProto:
+    file = FileDescriptorProto(name="raftoral.proto", package=PACKAGE, syntax="proto3")
+    kinds = {
+        kind
+        for each in METHODS.values()
+        for kind in (each.body, each.answer)
+        if kind and kind is not bytes
+    }
+    schemas = json_schema([*kinds])[1] | {"Chunk": {"properties": {"data": {"type": "bytes"}}}}
+    service = file.service.add(name="Raftoral")
+    for name, each in METHODS.items():
+        given = {field: {"type": "string"} for field in path_fields(each).values()}
+        given |= {
+            field: {"type": "integer" if kind is int else "string"} for field, kind in each.query
+        }
+        given |= schemas[each.body.__name__]["properties"] if each.body else {}
+        answer = "Chunk" if each.answer is bytes else each.answer.__name__
+        service.method.add(
+            name=name,
+            input_type=_message(file, f"{name}Request", given, schemas),
+            output_type=_message(file, answer, schemas[answer]["properties"], schemas),
+            server_streaming=each.stream or each.answer is bytes,
+        )
+    return file
+
+
+def _message(
+    file: FileDescriptorProto, name: str, properties: dict[str, Any], schemas: dict[str, Any]
+) -> str:
+    """Add a message, if it is new; return its full name."""
+    if all(each.name != name for each in file.message_type):
+        message = file.message_type.add(name=name)
+        for number, (key, schema) in enumerate(properties.items(), 1):
+            kinds = [each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"]
+            kind = kinds[0] if len(kinds) == 1 else {}
+            item = kind.get("items", kind)
+            field = message.field.add(name=key, number=number, type=Field.TYPE_STRING)
+            if inner := item.get("$ref", "").rpartition("/")[2]:
+                field.type, field.type_name = (
+                    Field.TYPE_MESSAGE,
+                    _message(file, inner, schemas[inner]["properties"], schemas),
+                )
+            elif item.get("type") in _SCALARS:
+                field.type = _SCALARS[item["type"]]
+            elif "enum" not in item:
+                field.name, item = key + JSON, kind
+            field.label = Field.LABEL_OPTIONAL if item is kind else Field.LABEL_REPEATED
+            if item is kind:  # Left out and zero are not the same.
+                field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
+                message.oneof_decl.add(name=f"_{field.name}")
+    return f".{PACKAGE}.{name}"
+
+
+FILE: Final = _described()
+POOL: Final = descriptor_pool.DescriptorPool()
+"""Not the default one, where an application may have its own generated code for this service."""
+POOL.Add(FILE)
+
+
+def classes_of(method: str) -> tuple[Any, Any]:
+    """Return the classes of a method's request and answer."""
+    found = POOL.FindServiceByName(SERVICE).methods_by_name[method]
+    return message_factory.GetMessageClass(found.input_type), message_factory.GetMessageClass(
+        found.output_type
+    )
+
+
+def plain_of(request: Any) -> dict[str, Any]:
+    """Return the fields that a request has set; `InvalidInput` for JSON that is none."""
+    return {
+        field.name.removesuffix(JSON): from_json(value)
+        if field.name.endswith(JSON)
+        else [*value]
+        if field.is_repeated
+        else value
+        for field, value in request.ListFields()
+    }
+
+
+def fields_of(answer: Any, descriptor: Any) -> dict[str, Any]:
+    """Return a view as the arguments of its message."""
+    found: dict[str, Any] = {}
+    for field in descriptor.fields:
+        value = getattr(answer, field.name.removesuffix(JSON))
+        if value is None:
+            continue
+        if field.name.endswith(JSON):
+            value = to_json(value).decode()
+        elif (inner := field.message_type) is not None:
+            value = (
+                [fields_of(each, inner) for each in value]
+                if field.is_repeated
+                else fields_of(value, inner)
+            )
+        found[field.name] = value
+    return found

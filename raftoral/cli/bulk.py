@@ -1,0 +1,187 @@
+"""`count`, and `bulk`: one operation for all runs that fit a filter."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from raftoral.cli.fitting import LIVE, all_runs
+from raftoral.cli.options import (
+    DEFAULT_URL,
+    AsJson,
+    OtherUndo,
+    Reason,
+    Url,
+    Where,
+    client,
+    read_json,
+    refuse,
+    split,
+    tell,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.client.clients import Client
+    from raftoral.runtime.views import RunView
+
+app = typer.Typer(
+    no_args_is_help=True, help="Retry, cancel, signal or migrate all runs that fit a filter."
+)
+
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask after the preview.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
+AT_ONCE: Final = 8
+
+
+def count(
+    by: Annotated[
+        str, typer.Option("--by", help="status, workflow, both, or step.")
+    ] = "workflow,status",
+    where: Where = "",
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Count runs by status, workflow or step."""
+    from raftoral.cli import render
+
+    names = split([by])
+    with client(node) as http:
+        found = http.count(*names, where=where)
+    if as_json:
+        render.json(found)
+    else:
+        render.table(
+            (*names, "runs"),
+            [(*(getattr(c, name) for name in names), f"{c.runs:,}") for c in found],
+        )
+
+
+@app.command()
+def retry(where: Where, yes: Yes = False, dry_run: DryRun = False, node: Url = DEFAULT_URL) -> None:
+    """Retry runs that did not complete. Repeating it retries only those that have failed again."""
+    ended = ("failed", "cancelled", "terminated")
+    _each(
+        "retry",
+        where,
+        ended,
+        yes,
+        dry_run,
+        node,
+        lambda http, run: http.retry(run.id, generation=run.generation),
+    )
+
+
+@app.command()
+def cancel(
+    where: Where,
+    reason: Reason = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Cancel live runs. You can repeat it."""
+
+    def do(http: Client, run: RunView) -> None:
+        http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}")
+
+    _each("cancel", where, LIVE, yes, dry_run, node, do)
+
+
+@app.command()
+def signal(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The signal's name.")],
+    where: Where,
+    request: Annotated[
+        str,
+        typer.Option("--id", help="A run gets the signal with this id once, so you can repeat it."),
+    ],
+    payload: Annotated[str, typer.Option("--payload", metavar="JSON", help="Or @FILE.")] = "null",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Send a signal to live runs."""
+    value = read_json(payload, "--payload")
+    _each(
+        "signal",
+        where,
+        LIVE,
+        yes,
+        dry_run,
+        node,
+        lambda http, run: http.signal(run.id, name, value, id=request),
+    )
+
+
+@app.command()
+def migrate(
+    where: Where,
+    version: Annotated[int, typer.Option("--to", min=1, metavar="VERSION")],
+    other_undo: OtherUndo = False,
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Move live runs to another version, if their histories fit it. You can repeat it."""
+    _each(
+        "migrate",
+        where,
+        LIVE,
+        yes,
+        dry_run,
+        node,
+        lambda http, run: http.migrate(run.id, version, other_undo=other_undo),
+    )
+
+
+def _each(
+    verb: str,
+    where: str,
+    statuses: tuple[str, ...],
+    yes: bool,
+    dry_run: bool,
+    node: str,
+    do: Callable[[Client, RunView], object],
+) -> None:
+    """Show which runs are affected, ask, and change exactly those; exit with 1 if one could not be changed."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    from raftoral.cli import render
+    from raftoral.errors import Forbidden, RaftoralError, Unauthenticated
+
+    if not where.strip():
+        refuse("--where is empty; for all runs write --where 'version > 0'")
+
+    def attempt(run: RunView) -> str:
+        try:
+            do(http, run)
+        except (Forbidden, Unauthenticated):
+            raise
+        except RaftoralError as error:
+            return f"{run.id}: {error}"
+        return ""
+
+    with client(node) as http:
+        runs = [*all_runs(http, statuses, where=where)]
+        kinds = [
+            f"{run.name}@{run.version} {run.status} {run.error.name if run.error else ''}".strip()
+            for run in runs
+        ]
+        for kind, number in Counter(kinds).most_common():
+            render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
+        print(f"{len(runs):,} runs to {verb}")
+        if dry_run or not runs or not (yes or typer.confirm("Go on?", abort=True, err=True)):
+            return
+        pool = ThreadPoolExecutor(AT_ONCE)
+        try:
+            failures = [*filter(None, render.followed(pool.map(attempt, runs), verb, len(runs)))]
+        finally:
+            pool.shutdown(cancel_futures=True)
+    for each in failures:
+        tell(each)
+    print(f"{len(runs) - len(failures):,} done, {len(failures):,} not")
+    raise typer.Exit(1 if failures else 0)

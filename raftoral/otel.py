@@ -1,0 +1,206 @@
+"""OpenTelemetry: a run is a trace, with its children; steps and attempts are spans. The extra ``otel``.
+
+All ids follow from the run's id and the step's path. So any node can write a span without a word from another one,
+and an activity's own spans find their parent before that is written. The spans of a run are written when it ends,
+from its committed history, so a killed owner loses none.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import UsageError
+from raftoral.registry.interceptors import Interceptor
+from raftoral.replay import history as h
+from raftoral.replay.failures import as_error
+from raftoral.replay.wording import describe_call
+
+try:
+    from opentelemetry import propagate, trace
+    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.trace import Event, ReadableSpan, TracerProvider
+    from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+except ImportError:
+    raise UsageError("tracing needs OpenTelemetry: pip install 'raftoral[otel]'") from None
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
+
+    from opentelemetry.sdk.trace import SpanProcessor
+
+    from raftoral.registry.interceptors import Attempting, Sending
+    from raftoral.runtime.views import HistoryView
+
+_SCOPE: Final = InstrumentationScope("raftoral")
+_NANOS: Final = 1_000_000
+ATTEMPTS_MAX: Final = 1_000
+
+
+class Tracing(Interceptor):
+    """``Registry(interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``; the processor is yours to shut down."""
+
+    def __init__(self, processor: SpanProcessor, resource: Resource | None = None) -> None:
+        self._processor, self._resource = processor, resource or Resource.create()
+        provider = TracerProvider(resource=self._resource, shutdown_on_exit=False)
+        provider.add_span_processor(processor)
+        self._tracer = provider.get_tracer(_SCOPE.name)
+
+    @contextmanager
+    def send(self, message: Sending) -> Iterator[None]:
+        """Link the caller's trace and that of the run, in both directions."""
+        context = propagate.extract(message.headers) if message.headers else None
+        if not trace.get_current_span(context).get_span_context().is_valid:
+            yield
+            return
+        name, run = f"{message.kind} {message.name}", context_of(message.run)
+        with self._tracer.start_as_current_span(
+            name, context, trace.SpanKind.PRODUCER, links=[trace.Link(run)]
+        ) as sent:
+            yield
+        in_run = trace.set_span_in_context(trace.NonRecordingSpan(run))
+        self._tracer.start_span(
+            name, in_run, trace.SpanKind.CONSUMER, links=[trace.Link(sent.get_span_context())]
+        ).end()
+
+    def activity(self, attempt: Attempting) -> AbstractContextManager[object]:
+        """Make the attempt the parent of the spans that the activity writes."""
+        own = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
+        return trace.use_span(trace.NonRecordingSpan(own))
+
+    def ended(self, history: HistoryView) -> None:
+        """Write the spans of the run, its steps and their attempts."""
+        for span in _Spans(history, self._resource).all():
+            self._processor.on_end(span)
+
+
+def context_of(
+    run: str, generation: int = 0, step: str = "", attempt: int = 0
+) -> trace.SpanContext:
+    """Return the ids of the span of a run, a step or an attempt. The id of a child begins with that of its root."""
+    trace_id = blake2b(run.partition("/")[0].encode(), digest_size=16).digest()
+    span_id = blake2b(f"{run}\0{generation}\0{step}\0{attempt}".encode(), digest_size=8).digest()
+    sampled = trace.TraceFlags(trace.TraceFlags.SAMPLED)
+    return trace.SpanContext(
+        int.from_bytes(trace_id), int.from_bytes(span_id), is_remote=True, trace_flags=sampled
+    )
+
+
+class _Spans:
+    """The spans of one history. They have names, times and errors, but no values."""
+
+    def __init__(self, history: HistoryView, resource: Resource) -> None:
+        self._history, self._resource = history, resource
+        self._events: list[tuple[int, Any]] = [
+            *zip(history.times, map(h.decode, history.events), strict=True)
+        ]
+        self._started: h.RunStarted = self._events[0][1]
+
+    def _id(self, step: str = "", attempt: int = 0) -> trace.SpanContext:
+        return context_of(self._history.run_id, self._started.generation, step, attempt)
+
+    def all(self) -> Iterator[ReadableSpan]:
+        (began, _), (ended, last) = self._events[0], self._events[-1]
+        failure = (
+            last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
+        )
+        yield self._span(self._history.name, "", 0, self._caller(), began, ended, failure)
+        for path, (group, began, events) in self._steps().items():
+            ended, last = events[-1]
+            failure = None if getattr(last, "ok", True) else getattr(last, "answer", last.value)
+            yield self._span(
+                path.rpartition("/")[2], path, 0, self._id(group), began, ended, failure
+            )
+            yield from self._attempts(path, began, events)
+
+    def _caller(self) -> trace.SpanContext | None:
+        """Return the first generation of this run, or else the step that has started it."""
+        run, parent = self._history.run_id, self._started.parent
+        if self._started.generation:
+            return context_of(run)
+        generation, _, step = run.removeprefix(f"{parent}/").partition("/")
+        return (
+            context_of(parent, int(generation), step) if step and generation.isdecimal() else None
+        )
+
+    def _steps(self) -> dict[str, tuple[str, int, list[tuple[int, Any]]]]:
+        """Return for each step its group of branches, its events, and when it began: behind the last of its branch."""
+        steps: dict[str, tuple[str, int, list[tuple[int, Any]]]] = {}
+        last, groups = {"": self._events[0][0]}, dict[str, int]()
+        for at, event in self._events:
+            if path := getattr(event, "path", ""):
+                group = max(
+                    (g for g in groups if path.startswith((f"{g}/", f"{g}["))), key=len, default=""
+                )
+                branch = group and group + path[len(group) + 1 :].partition("/")[0]
+                if not isinstance(event, h.CellSet | h.Logged):
+                    steps.setdefault(path, (group, last.get(branch) or groups[group], []))[
+                        2
+                    ].append((at, event))
+                last[branch] = at
+                if isinstance(event, h.BranchesOpened):
+                    groups[path] = at
+                elif isinstance(event, h.BranchesClosed):
+                    groups.pop(path, None)
+        return steps
+
+    def _attempts(
+        self, path: str, began: int, events: list[tuple[int, Any]]
+    ) -> Iterator[ReadableSpan]:
+        last, known = events[-1][1], 0
+        name = (
+            describe_call(last.call).partition("(")[0]
+            if isinstance(last, h.ActivityEnded)
+            else "attempt"
+        )
+        for at, event in events:
+            if isinstance(event, h.AttemptFailed):
+                number, failure = event.attempt, event.error
+            elif isinstance(event, h.ActivityEnded):
+                number, failure = event.attempts, None if event.ok else event.value  # type: ignore[assignment]
+            else:
+                continue
+            for lost in range(known + 1, min(number, ATTEMPTS_MAX)):
+                unknown = ["Interrupted", "the history has no end of this attempt", {}]
+                yield self._span(name, path, lost, self._id(path), began, at, unknown)
+            yield self._span(name, path, number, self._id(path), began, at, failure)
+            known, began = number, getattr(event, "next_at", at)
+
+    def _span(
+        self,
+        name: str,
+        step: str,
+        attempt: int,
+        parent: trace.SpanContext | None,
+        began: int,
+        ended: int,
+        failure: Any,
+    ) -> ReadableSpan:
+        run = self._history
+        facts: dict[str, str | int] = {
+            "run": run.run_id, "workflow": run.name, "version": run.version, "step": step, "attempt": attempt,
+        }  # fmt: skip
+        status, events = trace.Status(), []
+        if failure is not None:
+            error = as_error(failure)
+            status = trace.Status(trace.StatusCode.ERROR, str(error))
+            about = {
+                "exception.type": error.name,
+                "exception.message": error.message,
+                "exception.stacktrace": error.where,
+            }
+            events.append(Event("exception", about, ended * _NANOS))
+        return ReadableSpan(
+            name,
+            self._id(step, attempt),
+            parent,
+            self._resource,
+            {f"raftoral.{key}": value for key, value in facts.items() if value},
+            events,
+            status=status,
+            start_time=min(began, ended) * _NANOS,
+            end_time=ended * _NANOS,
+            instrumentation_scope=_SCOPE,
+        )

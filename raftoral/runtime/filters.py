@@ -1,0 +1,168 @@
+"""The filter of lists, counts and bulk commands: ``status == "failed" and (error == "Timeout" or age > 2h)``.
+
+It is an expression of the `.rwf` language, so amounts, spans and texts are written as there. Only comparisons of a
+field with literals are taken, joined by `and`, `or` and `not`.
+"""
+
+from __future__ import annotations
+
+import operator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+
+from raftoral.errors import InvalidInput
+from raftoral.lang import ast
+from raftoral.lang.diagnostics import Diagnostics, Enough
+from raftoral.lang.parse import parse_expression
+from raftoral.lang.source import Source
+from raftoral.runtime.views import Status
+from raftoral.values import Money, millis_since_epoch, span_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.runtime.views import RunView
+
+Test: TypeAlias = "Callable[[RunView, int], bool]"
+"""Whether a run is wanted, at a time in milliseconds since 1970."""
+
+LENGTH_MAX: Final = 2_000
+DEPTH_MAX: Final = 100
+CELL: Final = "cells."
+_FIELDS: Final[dict[str, tuple[type, Callable[[RunView, int], object]]]] = {
+    "id": (str, lambda run, _: run.id),
+    "workflow": (str, lambda run, _: run.name),
+    "version": (int, lambda run, _: run.version),
+    "status": (str, lambda run, _: run.status),
+    "error": (str, lambda run, _: run.error.name if run.error else None),
+    "parent": (str, lambda run, _: run.parent),
+    "events": (int, lambda run, _: run.events),
+    "started": (datetime, lambda run, _: run.started_at),
+    "ended": (datetime, lambda run, _: run.ended_at),
+    "age": (timedelta, lambda run, now: span_of(now - run.started_at)),
+}
+_EXAMPLES: Final = {
+    str: '"a text"',
+    int: "a whole number",
+    datetime: '"2026-11-25T09:00Z"',
+    timedelta: "a span like 2h",
+}
+_OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "==": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
+}  # fmt: skip
+
+
+class Where:
+    """A checked filter; `InvalidInput` says what is wrong with its text."""
+
+    def __init__(self, text: str) -> None:
+        self.cells: set[str] = set()
+        """The cells that it reads."""
+        self.equal: dict[str, Any] = {}
+        """What all wanted runs have, so that an index can find them."""
+        if len(text) > LENGTH_MAX:
+            raise InvalidInput(f"a filter has at most {LENGTH_MAX:,} characters")
+        diagnostics, tree = Diagnostics(), None
+        with suppress(Enough):
+            tree = parse_expression(Source("", text), diagnostics)
+        if tree is None or diagnostics.has_errors:
+            raise _wrong(diagnostics.all()[0].message)
+        self.fits = self._test(tree, 0, always=True)
+
+    def _test(self, node: ast.Expr, depth: int, *, always: bool = False) -> Test:
+        match node:
+            case _ if depth > DEPTH_MAX:
+                raise _wrong("it is nested too deeply")
+            case ast.Unary(_, "not", operand):
+                inner = self._test(operand, depth + 1)
+                return lambda run, now: not inner(run, now)
+            case ast.Binary(span, "!=", left, right):
+                return self._test(
+                    ast.Unary(span, "not", ast.Binary(span, "==", left, right)), depth
+                )
+            case ast.Binary(_, "and" | "or" as word, left, right):
+                both = [
+                    self._test(each, depth + 1, always=always and word == "and")
+                    for each in (left, right)
+                ]
+                return lambda run, now: (all if word == "and" else any)(
+                    each(run, now) for each in both
+                )
+            case ast.Binary(_, "in", left, ast.ListOf(_, items)):
+                tests = [self._comparison("==", left, each, always=False) for each in items]
+                return lambda run, now: any(each(run, now) for each in tests)
+            case ast.Binary(_, sign, left, right) if sign in _OPERATORS:
+                return self._comparison(sign, left, right, always=always)
+            case _:
+                raise _wrong("each part compares a field with a value")
+
+    def _comparison(self, sign: str, left: ast.Expr, right: ast.Expr, *, always: bool) -> Test:
+        match left:
+            case ast.Member(base=ast.Name(_, "cells"), name=cell):
+                name, wanted = CELL + cell.text, _literal(right)
+                self.cells.add(cell.text)
+                read: Callable[[RunView, int], object] = partial(_cell, cell.text)
+            case ast.Name(_, name) if name in _FIELDS:
+                wanted, read = _typed(name, _literal(right)), _FIELDS[name][1]
+            case _:
+                raise _wrong(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
+        if (
+            always and sign == "==" and isinstance(wanted, str)
+        ):  # Equal numbers may have other bytes.
+            self.equal[name] = wanted
+        return lambda run, now: _holds(sign, read(run, now), wanted)
+
+
+where_of: Final = lru_cache(64)(Where)
+
+
+def _cell(name: str, run: RunView, _now: int) -> object:
+    return run.attributes.get(name)
+
+
+def _wrong(why: str) -> InvalidInput:
+    return InvalidInput(
+        f'this is no filter: {why}. An example: status == "failed" and cells.total > 100'
+    )
+
+
+def _literal(node: ast.Expr) -> Any:
+    match node:
+        case ast.Literal(_, value):
+            return value
+        case ast.Unary(_, "-", ast.Literal(_, int() | Decimal() as number)):
+            return -number
+        case _:
+            raise _wrong("on the right is a value, and a text has double quotes")
+
+
+def _typed(name: str, value: Any) -> Any:
+    kind = _FIELDS[name][0]
+    if name == "status" and value not in get_args(Status):
+        raise _wrong(f"a status is one of {', '.join(get_args(Status))}")
+    if kind is datetime and isinstance(value, str):
+        with suppress(ValueError, OverflowError):
+            at = datetime.fromisoformat(value)
+            return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))
+    if type(value) is not kind:
+        raise _wrong(f"{name} is compared with {_EXAMPLES[kind]}")
+    return value
+
+
+def _holds(sign: str, value: Any, wanted: Any) -> bool:
+    """Compare; a value of another type, or in another currency, fits nothing."""
+    if isinstance(value, Money) and isinstance(wanted, Money):
+        return value.currency == wanted.currency and _OPERATORS[sign](value.amount, wanted.amount)
+    try:
+        if isinstance(value, datetime):
+            value, wanted = millis_since_epoch(value), _typed("started", wanted)
+        elif isinstance(value, float):
+            value = Decimal(repr(value))
+        return isinstance(value, bool) == isinstance(wanted, bool) and _OPERATORS[sign](
+            value, wanted
+        )
+    except (TypeError, ArithmeticError, InvalidInput):
+        return False

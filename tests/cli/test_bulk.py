@@ -1,0 +1,122 @@
+"""Filters, counts and bulk commands on a real node."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from io import StringIO
+from typing import TYPE_CHECKING
+
+import pytest
+
+from raftoral import BlockingNode, Client, Registry
+from raftoral.cli import main
+from raftoral.errors import InvalidInput
+from raftoral.runtime.services import counts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+TEXT = """
+activity check(n: int) timeout 1s
+workflow bill version 1 (n: int) search total, kind {
+  signal go()
+  checkpoint total = 10EUR * n
+  checkpoint kind = if n < 3 then "small" else "large"
+  compute check(n)
+  await go
+  await go
+}
+"""
+
+
+@pytest.fixture
+def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """Runs 0 to 5 in three groups; 0 and 1 have failed once, the others wait."""
+    registry, errors = Registry(), {0: KeyError(), 1: OSError()}
+
+    @registry.activity("check")
+    def check(n: int) -> None:
+        if n in errors:
+            raise errors.pop(n)
+
+    with (
+        BlockingNode(
+            registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", groups=3
+        ) as node,
+        Client(node.node.url) as client,
+    ):
+        monkeypatch.setenv("RAFTORAL_NODE", client.url)
+        node.deploy(TEXT)
+        for n in range(6):
+            node.start("bill", n, id=str(n))
+            while node.show(str(n)).events < 4 + (n < 2):
+                time.sleep(0.005)
+        yield client
+
+
+def test_a_filter_has_ranges_alternatives_and_errors(client: Client) -> None:
+    """A bad one says what to write."""
+    for where, ids in {
+        'error == "KeyError" or cells.total >= 40EUR': "045",
+        'status == "running" and cells.kind == "small"': "2",
+        'status == "failed" or cells.kind == "small"': "012",
+        'not (status == "failed") and id not in ["2", "3"]': "45",
+        'error != "OSError" and cells.total < 20EUR': "0",
+        'started > "2020-01-01" and age < 1h and ended < "2999-01-01"': "01",
+        "cells.total > 1USD or cells.total > 1 or cells.none == 1 or age > 1h": "",
+    }.items():
+        assert "".join(sorted(run.id for run in client.list(where=where))) == ids, where
+    for where in (
+        "status = 1",
+        "status == failed",
+        'status == "faild"',
+        "total > 1",
+        "age > 2",
+        "1",
+        "not " * 400 + "a",
+    ):
+        with pytest.raises(InvalidInput, match="this is no filter"):
+            client.list(where=where)
+
+
+def test_counts_are_those_of_the_lists(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs from before the first count are counted too, and every change after it."""
+    monkeypatch.setattr(counts, "SLICE", 1)
+    assert [(each.step, each.runs) for each in client.count("step")] == [("signal go", 4)]
+    assert [each.runs for each in client.count(where='cells.kind == "large"')] == [3]
+    for change in (
+        client.show,
+        client.pause,
+        client.terminate,
+        client.retry,
+        lambda run: client.fork(run, 2),
+    ):
+        change("2")
+        found = {
+            (each.status, each.workflow): each.runs for each in client.count("status", "workflow")
+        }
+        assert found == Counter((run.status, run.name) for run in client.list())
+
+
+def test_a_bulk_command_asks_first_and_can_be_repeated(
+    client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two signals would end a run, so each has got one."""
+    monkeypatch.setattr("sys.stdin", StringIO("n\n"))
+    assert main(["bulk", "retry", "--where", "version > 0"]) == 1
+    assert "1  bill@1 failed KeyError, such as 0" in capsys.readouterr().out
+    client.deploy(TEXT.replace("version 1", "version 2"))
+    for words, where in (
+        ("retry", 'error == "OSError"'), ("signal go --id first", 'id == "2"'), ("migrate --to 2", 'id == "3"'),
+    ) * 2:  # fmt: skip
+        assert main(["bulk", *words.split(), "--where", where, "--yes"]) == 0
+    assert main(["bulk", "cancel", "--where", 'id > "3"', "--yes"]) == 0
+    assert [client.wait(run, 10).status for run in "045"] == ["failed", "cancelled", "cancelled"]
+    assert (client.show("1").generation, client.show("2").events, client.show("3").version) == (
+        1,
+        5,
+        2,
+    )
+    assert main(["bulk", "signal", "stop", "--id", "x", "--where", "version == 2", "--yes"]) == 1
+    assert "takes no signal stop" in capsys.readouterr().err
