@@ -13,7 +13,7 @@ JOBS   ?= 2
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-all check bench pythons corpora conformance sim mutants soak fuzz chaos scale endure netns rewrite golden clean install
+.PHONY: help demo demo-agent test test-all check bench pythons corpora conformance sim mutants soak fuzz fuzz-api chaos scale endure netns rewrite golden clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -69,6 +69,10 @@ soak: $(STAMP)   ## simulated clusters for MINUTES=20; LAYER=workflows or groups
 
 fuzz: $(STAMP)   ## programs of the language by chance: make fuzz MINUTES=10; LAYER=runs: whole runs
 	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs,tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))
+
+fuzz-api: $(STAMP) ## three minutes of requests that schemathesis makes from /openapi.json
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group fuzz
+	@$(BIN)/python -m tests.api.fuzz
 
 chaos: $(STAMP)  ## three processes, eight clients, a kill -9 every two seconds: make chaos MINUTES=5
 	@$(BIN)/python -m tests.chaos --minutes $(if $(filter file,$(origin MINUTES)),5,$(MINUTES)) $(if $(LAYER),--layer $(LAYER))

@@ -10,7 +10,8 @@ COPY app.py .
 USER raftoral
 VOLUME /data
 ENV RAFTORAL_APP=app.py:registry \
-    RAFTORAL_DATA=/data/node
+    RAFTORAL_DATA=/data/node \
+    RAFTORAL_NODE=/data/node
 
 # A list, so that signals reach the node and not a shell.
 CMD ["raftoral", "start"]

@@ -59,7 +59,7 @@ spec:
             - {name: RAFTORAL_EXPECT, value: "3"}
             - {name: RAFTORAL_INSECURE, value: "true"}
           ports: [{name: peers, containerPort: 7400}]
-          # The HTTP API has no passwords, so it stays inside the pod, and so do the probes.
+          # The HTTP API has no TLS here, so it stays inside the pod, and so do the probes.
           livenessProbe:
             exec:
               command: [python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:7480/livez')"]

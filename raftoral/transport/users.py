@@ -16,12 +16,9 @@ import os
 import socket
 import struct
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 from raftoral.transport.addresses import ip_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 log = logging.getLogger(__name__)
 
@@ -52,15 +49,7 @@ def stranger(sock: socket.socket) -> str | None:
     except OSError:
         return "the connection is closed already"
     address = ip_of(client[0])
-    return None if address is None or not address.is_loopback else stranger_at(client, server)
-
-
-def stranger_at(client: Sequence[Any], server: Sequence[Any]) -> str | None:
-    """Return the same for the two ends, host and port, of a loopback connection.
-
-    None too where the system does not know users (`is_known`).
-    """
-    if not is_known():
+    if address is None or not address.is_loopback or not is_known():
         return None
     user = user_of((client[0], client[1]), (server[0], server[1]))
     if user in (os.geteuid(), 0):

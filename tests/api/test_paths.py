@@ -227,6 +227,7 @@ def test_lists_are_filtered_by_what_the_client_says() -> None:
         "started_after": NINE,
         "started_before": NINE,
         "attributes": {"status": "paid", "total": 3},
+        "where": "",
     }
 
 

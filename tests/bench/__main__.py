@@ -14,7 +14,17 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-PARTS = ("lang", "replay", "consensus", "beside", "runtime", "snapshot", "versions", "debugger")
+PARTS = (
+    "lang",
+    "replay",
+    "consensus",
+    "beside",
+    "runtime",
+    "snapshot",
+    "versions",
+    "debugger",
+    "observing",
+)
 FIELDS = ("name", "value", "unit", "ratio", "against")
 
 

@@ -324,7 +324,8 @@ class Driver:
         if why:
             bugs = [] if core.replay is None else list(core.replay.bugs.values())
             error = bugs[0][1] if bugs else None
-            log.error("run %s is parked: %s", live.id, why, exc_info=error)
+            about = {"run": live.id, "workflow": core.run.name}
+            log.error("run %s is parked: %s", live.id, why, exc_info=error, extra=about)
 
         def tell(answer: Result | RaftoralError) -> None:
             if isinstance(answer, RaftoralError) or answer[0] == "refused":
