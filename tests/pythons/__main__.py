@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 QUICK = (
     *("test_codec.py", "test_convert.py", "test_kv.py", "test_types.py", "test_values.py"),
     *("raft", "replay", "lang", "lint", "registry", "machines", "golden"),
-    *("testing/test_guide.py", "testing/test_patterns.py"),
+    *("testing/test_guide.py", "testing/test_patterns.py", "repl"),
 )
 
 
