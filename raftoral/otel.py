@@ -2,7 +2,7 @@
 
 All ids follow from the run's id and the step's path. So any node can write a span without a word from another one,
 and an activity's own spans find their parent before that is written. The spans of a run are written when it ends,
-from its committed history, so a killed owner loses none.
+from its committed history, so another member writes them if the owner is killed.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from raftoral.api import bodies
 from raftoral.runtime.views import ErrorView, RunView, ScheduleView
 from raftoral.security.names import node_of
 from raftoral.security.tls import serial_of
-from raftoral.security.tokens import SCOPES, digest_of
+from raftoral.security.tokens import SCOPES, digest_of, without_tokens
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -109,9 +109,8 @@ def _certified(certificate: dict[str, Any]) -> Caller:
 def note(caller: Caller, request: Request, outcome: object) -> None:
     """Write the audit line of a request that changes something, or tries to. It has no payload."""
     about = getattr(request.state, "about", "")
-    what = f"{request.method} {request.scope['path']}{about and f' ({about})'}".replace(
-        "\x01", "%2F"
-    )
+    path = without_tokens(request.scope["path"]).replace("\x01", "%2F")
+    what = f"{request.method} {path}{about and f' ({about})'}"
     where = request.client.host if request.client else "this machine"
     fields = {"who": caller.name, "what": what[:500], "source": where, "outcome": outcome}
     audit.info("%s from %s: %r: %s", caller.name, where, what[:500], outcome, extra=fields)

@@ -28,6 +28,8 @@ from raftoral.codec import MEDIA_TYPE, pack
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError
 from raftoral.registry.interceptors import incoming
+from raftoral.runtime.views import RunView
+from raftoral.security.tokens import without_tokens
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -89,10 +91,14 @@ async def perform(node: Node, endpoint: Endpoint, request: Request) -> object:
         return await cast("Awaitable[object]", endpoint.handler(node, request))
     # A stranger gets no audit line: it changes nothing, and must not be able to fill the log.
     caller = request.state.caller = await access.caller_of(node, request)
-    outcome = "unknown"
+    outcome = ""
     try:
         caller.require(endpoint.scopes)
         check_query(endpoint, request)
+        if endpoint.body is not None:
+            # A thief could hold a request open until its token is revoked, and send the body then.
+            await bodies.receive(request)
+            await access.caller_of(node, request)
         incoming.set(
             {
                 name: request.headers[name]
@@ -104,13 +110,19 @@ async def perform(node: Node, endpoint: Endpoint, request: Request) -> object:
         if isinstance(answered, AsyncIterator):
             return _allowed(node, request, answered)
         answer, outcome = await answered, "ok"
+        if isinstance(answer, RunView | bodies.UpdateResult):
+            await access.caller_of(node, request)  # It may have waited for long.
+        elif isinstance(answer, bodies.Definitions):
+            request.state.about = ", ".join(
+                f"{each.name}@{each.version}" for each in answer.definitions
+            )
         return caller.sees(answer)
     except RaftoralError as error:
-        outcome = error.code
+        outcome = outcome or error.code
         raise caller.hears(error) from None
     finally:
         if endpoint.method != "GET":
-            access.note(caller, request, outcome)
+            access.note(caller, request, outcome or "unknown")
 
 
 async def _allowed(
@@ -122,7 +134,7 @@ async def _allowed(
 
 
 async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
-    doing = f"{endpoint.method} {request.url.path}"
+    doing = without_tokens(f"{endpoint.method} {request.url.path}")
     try:
         answer = await perform(node, endpoint, request)
         if isinstance(answer, AsyncIterator):

@@ -444,18 +444,26 @@ def _exact(data: bytes) -> Value:
         raise InvalidInput(str(error)) from None
 
 
+async def receive(request: Request) -> bytes:
+    """Return the bytes of the body, and keep them for the next call; `LimitExceeded` above 1 MiB."""
+    if "raftoral.body" not in request.scope:
+        chunks = bytearray()
+        async for chunk in request.stream():
+            chunks += chunk
+            if len(chunks) > BODY_BYTES_MAX:
+                raise LimitExceeded(too_large())
+        request.scope["raftoral.body"] = bytes(chunks)
+    return cast("bytes", request.scope["raftoral.body"])
+
+
 async def read_body(request: Request, kind: type[T]) -> T:
     """Return the request's body, JSON or bytes of `raftoral.codec`, as ``kind``.
 
     Raises `LimitExceeded` above 1 MiB before anything is parsed, and `InvalidInput` for what is no
     JSON object, lacks a field, or has one that ``kind`` does not know.
     """
-    chunks = bytearray()
-    async for chunk in request.stream():
-        chunks += chunk
-        if len(chunks) > BODY_BYTES_MAX:
-            raise LimitExceeded(too_large())
-    body = _exact(bytes(chunks)) if is_exact(request, "content-type") else from_json(bytes(chunks))
+    data = await receive(request)
+    body = _exact(data) if is_exact(request, "content-type") else from_json(data)
     if not isinstance(body, dict):
         raise InvalidInput("the body must be a JSON object")
     known = {f.name for f in fields(cast("Any", kind))}

@@ -52,6 +52,8 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
         from raftoral.api.server import listener_at, serve
 
         config = self.config
+        if not config.http.startswith(UNIX):
+            config.check_trust(config.http)
         files = config.https_files
         https = Https(files) if files else None
         trust = "user" if config.dev and config.trust == "none" else config.trust

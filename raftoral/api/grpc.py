@@ -54,6 +54,7 @@ async def serve(node: Node) -> AsyncIterator[str]:
         raise UsageError(
             f"--grpc {config.grpc} would send tokens in the clear; add --https, or --insecure"
         )
+    config.check_trust(config.grpc)
     limits = {
         "grpc.max_receive_message_length": BODY_BYTES_MAX,
         "grpc.max_allowed_incoming_connections": connections_max() // 2,
@@ -144,7 +145,7 @@ class _Method:
             )
 
     def _request(self, asked: Any, context: Any) -> Request:
-        endpoint, given = self._endpoint, proto.plain_of(asked)
+        endpoint, given = self._endpoint, proto.given_in(asked)
         parts = {name: given.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
         query = {name: given.pop(name) for name, _ in endpoint.query if name in given}
         headers = [
@@ -156,7 +157,7 @@ class _Method:
         async def receive() -> dict[str, Any]:
             return {
                 "type": "http.request",
-                "body": pack(given, floats=True, bytes_max=BODY_BYTES_MAX),
+                "body": pack(proto.parsed(given), floats=True, bytes_max=BODY_BYTES_MAX),
             }
 
         scope = {

@@ -109,15 +109,19 @@ def classes_of(method: str) -> tuple[Any, Any]:
     )
 
 
-def plain_of(request: Any) -> dict[str, Any]:
-    """Return the fields that a request has set; `InvalidInput` for JSON that is none."""
+def given_in(request: Any) -> dict[str, Any]:
+    """Return the fields that a request has set. JSON stays text: nothing of a stranger is parsed."""
     return {
-        field.name.removesuffix(JSON): from_json(value)
-        if field.name.endswith(JSON)
-        else [*value]
-        if field.is_repeated
-        else value
+        field.name: [*value] if field.is_repeated else value
         for field, value in request.ListFields()
+    }
+
+
+def parsed(given: dict[str, Any]) -> dict[str, Any]:
+    """Return such fields with their JSON as values; `InvalidInput` for JSON that is none."""
+    return {
+        name.removesuffix(JSON): from_json(value) if name.endswith(JSON) else value
+        for name, value in given.items()
     }
 
 

@@ -53,6 +53,8 @@ def from_json(data: bytes | str) -> Value:
         return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidInput(f"this is no JSON: {error}") from None
+    except ArithmeticError:
+        raise InvalidInput("a number in this JSON is too large") from None
     except RecursionError:
         raise InvalidInput("this JSON is nested too deeply") from None
 

@@ -95,6 +95,13 @@ class NodeConfig:
         """The address that other nodes use."""
         return self.advertise or self.listen
 
+    def check_trust(self, address: str) -> None:
+        """Raise `UsageError` if an API at this address would be open to the network by mistake."""
+        if self.trust == "all" and not self.insecure and not is_loopback(split_address(address)[0]):
+            raise UsageError(
+                f"with --trust all, everybody who reaches {address} can do everything; add --insecure if only your proxy can"
+            )
+
     @property
     def https_files(self) -> TlsFiles | None:
         """The certificate of the API, with the authority for its clients; None without TLS."""

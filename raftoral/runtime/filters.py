@@ -77,8 +77,11 @@ class Where:
             case _ if depth > DEPTH_MAX:
                 raise _wrong("it is nested too deeply")
             case ast.Unary(_, "not", operand):
-                inner = self._test(operand, depth + 1)
-                return lambda run, now: not inner(run, now)
+                # As in SQL, a run without the cell does not fit. Else a misspelt name would select all runs.
+                before, self.cells = self.cells, set()
+                inner, needed = self._test(operand, depth + 1), self.cells
+                self.cells = before | needed
+                return lambda run, now: needed <= run.attributes.keys() and not inner(run, now)
             case ast.Binary(span, "!=", left, right):
                 return self._test(
                     ast.Unary(span, "not", ast.Binary(span, "==", left, right)), depth
@@ -109,9 +112,8 @@ class Where:
                 wanted, read = _typed(name, _literal(right)), _FIELDS[name][1]
             case _:
                 raise _wrong(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
-        if (
-            always and sign == "==" and isinstance(wanted, str)
-        ):  # Equal numbers may have other bytes.
+        # An index knows bytes. Equal numbers may have other ones, and so has a time and its text.
+        if always and sign == "==" and isinstance(wanted, str) and _millis(wanted) is None:
             self.equal[name] = wanted
         return lambda run, now: _holds(sign, read(run, now), wanted)
 
@@ -143,13 +145,18 @@ def _typed(name: str, value: Any) -> Any:
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
         raise _wrong(f"a status is one of {', '.join(get_args(Status))}")
-    if kind is datetime and isinstance(value, str):
-        with suppress(ValueError, OverflowError):
-            at = datetime.fromisoformat(value)
-            return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))
+    if kind is datetime and isinstance(value, str) and (at := _millis(value)) is not None:
+        return at
     if type(value) is not kind:
         raise _wrong(f"{name} is compared with {_EXAMPLES[kind]}")
     return value
+
+
+def _millis(text: str) -> int | None:
+    with suppress(ValueError, OverflowError):
+        at = datetime.fromisoformat(text)
+        return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))
+    return None
 
 
 def _holds(sign: str, value: Any, wanted: Any) -> bool:

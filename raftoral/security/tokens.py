@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
@@ -33,3 +34,8 @@ def checked_scopes(given: str | Iterable[str]) -> list[str]:
             f"name some of the scopes {', '.join(SCOPES)}, or all; not {','.join(sorted(names))!r:.60}"
         )
     return [each for each in SCOPES if each in names or "all" in names]
+
+
+def without_tokens(text: str) -> str:
+    """Return a text for a log."""
+    return re.sub(r"rft_\w+", "rft_...", text)

@@ -12,6 +12,7 @@ import pytest
 from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
 from raftoral.errors import InvalidInput
+from raftoral.runtime.filters import Where
 from raftoral.runtime.services import counts
 
 if TYPE_CHECKING:
@@ -64,6 +65,8 @@ def test_a_filter_has_ranges_alternatives_and_errors(client: Client) -> None:
         'not (status == "failed") and id not in ["2", "3"]': "45",
         'error != "OSError" and cells.total < 20EUR': "0",
         'started > "2020-01-01" and age < 1h and ended < "2999-01-01"': "01",
+        'cells.knid != "small" or cells.knid not in ["small"]': "",
+        'cells.kind != "small"': "345",
         "cells.total > 1USD or cells.total > 1 or cells.none == 1 or age > 1h": "",
     }.items():
         assert "".join(sorted(run.id for run in client.list(where=where))) == ids, where
@@ -78,6 +81,11 @@ def test_a_filter_has_ranges_alternatives_and_errors(client: Client) -> None:
     ):
         with pytest.raises(InvalidInput, match="this is no filter"):
             client.list(where=where)
+
+
+def test_a_time_is_not_looked_up_by_its_text() -> None:
+    """The index has the bytes of the time."""
+    assert Where('cells.due == "2026-01-01T00:00Z" and cells.a == "b"').equal == {"cells.a": "b"}
 
 
 def test_counts_are_those_of_the_lists(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

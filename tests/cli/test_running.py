@@ -12,9 +12,9 @@ from raftoral import errors
 from raftoral.cli import main, render
 from raftoral.replay.effects import Queue
 from tests.api.fakes import FakeNode
-from tests.cli.test_commands import Served, _quiet, raftoral, served
+from tests.cli.test_commands import Served, raftoral, served
 
-__all__ = ["_quiet", "served"]
+__all__ = ["served"]
 
 NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
 

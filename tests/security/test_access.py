@@ -25,7 +25,7 @@ from raftoral._assets import asset
 from raftoral.api import proto, server
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import main
-from raftoral.errors import Unavailable
+from raftoral.errors import Unavailable, UsageError
 from raftoral.runtime.services import access
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
@@ -203,6 +203,48 @@ def test_a_certificate_has_its_scopes_until_it_is_revoked(site: Secured) -> None
         )
         with pytest.raises(Unauthenticated, match="revoked"):
             client.nodes()
+
+
+def test_a_request_that_is_open_ends_with_its_token(site: Secured) -> None:
+    """A thief cannot keep one ready, and make a new token with it."""
+    token = site.node.create_token("all")
+
+    def body() -> Iterator[bytes]:
+        yield b"{"
+        time.sleep(0.2)
+        site.node.revoke_token(token)
+        yield b'"name": "ping_pong", "input": [1], "id": "thief"}'
+
+    with site.http(token) as http:
+        assert (
+            http.post(
+                "/v1/runs", content=body(), headers={"content-type": "application/json"}
+            ).status_code
+            == 401
+        )
+    assert not site.node.list(where='id == "thief"')
+
+
+def test_no_token_is_logged_and_no_stranger_is_parsed(
+    site: Secured, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A token may stand in the path that revokes it."""
+    token = site.node.create_token("act")
+    with caplog.at_level(logging.INFO, "raftoral.audit"), site.http(token) as http:
+        assert http.delete(f"/v1/tokens/{token}").status_code == 403
+    assert "/v1/tokens/rft_...'" in caplog.text
+    for caller, code in (("", "UNAUTHENTICATED"), (token, "INVALID_ARGUMENT")):
+        with site.channel() as channel, pytest.raises(grpc.RpcError, match=code):
+            call(channel, caller, "Start", name="ping_pong", input_json="1e" + "9" * 30)
+
+
+def test_trusting_the_whole_network_has_to_be_meant() -> None:
+    """TLS does not make it safe."""
+    with (
+        pytest.raises(UsageError, match="can do everything"),
+        BlockingNode(http="0.0.0.0:0", trust="all"),
+    ):
+        pass
 
 
 def test_without_the_scope_values_no_answer_has_one(site: Secured) -> None:

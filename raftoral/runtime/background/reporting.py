@@ -1,4 +1,4 @@
-"""Gives the histories of ended runs to the application's interceptors, at least once.
+"""Gives the histories of ended runs to the application's interceptors.
 
 The owner does it. What it gave may still be in a buffer when it dies, so the other members remember the runs of the
 last minute, and one of them does it again if they lose that owner.
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.interceptors")
 
 REMEMBERED_S: Final = 60.0
+DUE_MAX: Final = 100_000
 
 
 class _Ended(NamedTuple):
@@ -70,6 +71,8 @@ class Reporting:
             return
         here = {me, *self._routing.peers()} & {*self._routing.members(ended.group)} - {lost}
         if (ended.owner if ended.owner in here else min(here)) == me:
+            if len(self._due) == DUE_MAX:
+                self._drop("are too slow")
             self._due.append(ended)
             if self._task is None or self._task.done():
                 self._task = self._loop.create_task(self._report())
@@ -77,6 +80,13 @@ class Reporting:
             while self._of_others and self._of_others[0].at < since:
                 self._of_others.popleft()
             self._of_others.append(ended)
+
+    def _drop(self, why: str) -> None:
+        if self._due:
+            log.warning(
+                "the interceptors %s: %d ended runs are not given to them here", why, len(self._due)
+            )
+            self._due.clear()
 
     async def _report(self) -> None:
         while self._due:
@@ -97,5 +107,6 @@ class Reporting:
         if self._task is not None:
             await asyncio.wait([self._task], timeout=2)
             self._task.cancel()
+            self._drop("did not finish before the node stopped")
         self._plugins = ()
         self._of_others.clear()

@@ -9,7 +9,7 @@ from raftoral.errors import InvalidInput
 from raftoral.formats import OLDEST
 from raftoral.machines import counting, listing, management
 from raftoral.machines.commands import CountRuns
-from raftoral.runtime.services.listing import LIST_MAX
+from raftoral.runtime.services.listing import LIST_MAX, check_upgraded
 from raftoral.runtime.views import CountView
 
 if TYPE_CHECKING:
@@ -73,10 +73,17 @@ class Counts:
         ]
 
     async def of_groups(self, groups: list[GroupId]) -> list[Any]:
-        """Return status, workflow and number of runs for some groups that are here."""
+        """Return status, workflow and number of runs for some groups that are here.
+
+        Until the upgrade to this release is finished, the workflow is empty.
+        """
         found: Counter[tuple[str, str]] = Counter()
         for group in groups:
             self._routing.check_here([group])
+            if management.cluster_format(self._routing.topology) == OLDEST:
+                by_status = listing.counts(self._routing.state(group)).runs
+                found.update({(status, ""): number for status, number in by_status.items()})
+                continue
             while self._routing.state(group).get(counting.CURSOR) != counting.ALL:
                 await self._routing.propose(group, CountRuns(SLICE).encode())
                 self._routing.check_here([group])
@@ -93,6 +100,7 @@ class Counts:
 
     async def _steps(self) -> list[Any]:
         """Only its owner is sure to know where a run waits, so all nodes are asked."""
+        check_upgraded(self._routing, "counting by step")
         rows = await self._own_steps()
         for node in [*self._routing.peers()]:
             rows += cast("list[Any]", await self._routing.call(node, "run.waits", []))

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import pack
 from raftoral.errors import UsageError
+from raftoral.formats import OLDEST
 from raftoral.ids import Millis, RunId
-from raftoral.machines import listing
+from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter
 from raftoral.runtime.services.routing import from_wire, to_wire
 from raftoral.runtime.views import RunView, plain_run, run_of
@@ -57,6 +58,8 @@ class Listing:
         """Return up to ``limit`` runs of all groups, the one started last first."""
         if not 1 <= limit <= LIST_MAX:
             raise UsageError(f"`limit` must be from 1 to {LIST_MAX}, not {limit}")
+        if wanted.where:
+            check_upgraded(self._routing, "a filter")
         last = await self._lookup.show(after, local=True) if after is not None else None
         behind = None if last is None else _place(last)
 
@@ -129,6 +132,12 @@ class Listing:
                 return [page, True]
             page.append(plain)
         return [page, False]
+
+
+def check_upgraded(routing: Routing, what: str) -> None:
+    """Raise `UsageError` while nodes of the release before, which do not know ``what``, may be in the cluster."""
+    if management.cluster_format(routing.topology) == OLDEST:
+        raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
 
 
 def _place_of(pair: tuple[GroupId, Run]) -> Place:
