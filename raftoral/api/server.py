@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.node import Node
 
+IDLE_SECONDS: Final = 75
+"""Longer than clients (httpx: 5) and load balancers (60) keep a connection, so that no request meets its closing."""
 STOP_SECONDS: Final = 1
 """How long requests in flight may take to end once the server stops."""
 
@@ -135,6 +137,7 @@ async def serve(
         server_header=False,
         timeout_graceful_shutdown=STOP_SECONDS,
         backlog=ACCEPTED_AT_ONCE,
+        timeout_keep_alive=IDLE_SECONDS,
     )
     server = _Server(config)
     task = asyncio.create_task(server.serve([sock]), name="raftoral-http")

@@ -98,6 +98,21 @@ def test_a_request_that_does_not_arrive_in_time_is_ended(
     assert caplog.messages == []
 
 
+def test_an_idle_connection_outlives_what_clients_keep(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If both ends give it up at the same time, now and then a request is reset."""
+
+    async def run() -> None:
+        loop = asyncio.get_running_loop()
+        async with serve(FakeNode(), port=0) as url, connected(url) as (reader, writer):
+            for _ in range(2):
+                writer.write(b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n")
+                assert (await reader.readuntil(b"}")).startswith(b"HTTP/1.1 200 ")
+                monkeypatch.setattr(loop, "time", lambda before=loop.time: before() + 61)
+                await asyncio.sleep(0.01)
+
+    asyncio.run(run())
+
+
 def test_an_answer_may_take_longer_than_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever waits for a run has sent its request, so the limit is not for it."""
     monkeypatch.setattr(connections, "REQUEST_SECONDS", 0.05)
