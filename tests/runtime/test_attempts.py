@@ -82,9 +82,9 @@ def test_what_crosses_in_one_turn_wakes_the_other_loop_once() -> None:
         ended = Ended()
         real = application.call_soon_threadsafe
 
-        def counted(callback: Any, *args: Any) -> Any:
+        def counted(callback: Any, *args: Any, **more: Any) -> Any:
             wakes.append(callback)
-            return real(callback, *args)
+            return real(callback, *args, **more)
 
         with patch.object(application, "call_soon_threadsafe", counted):
             gate = threading.Event()

@@ -31,6 +31,11 @@ def test_runs_keep_to_their_queue_while_an_owner_is_killed(tmp_path: Path) -> No
         first, victim, _ = cluster.members
         while not cluster.get(first, "/v1/queues")["queues"]:
             time.sleep(0.01)  # What the code declares later would count.
+        # Runs stay with the leader that they began under, and leaders are spread only after a while.
+        while [each["leader"] for each in cluster.get(first, "/v1/status")["groups"]].count(
+            victim.number
+        ) < 8:
+            time.sleep(0.05)
         set_concurrency(cluster, 0)
         for number in range(RUNS):
             body = {"name": "mail", "id": f"m-{number}"}

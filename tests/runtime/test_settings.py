@@ -46,6 +46,7 @@ VALUES: dict[Any, tuple[Any, ...]] = {
     SECONDS: ("0.5", "4", "5", 0.5, 4.0, 5.0),
     SPAN: ("1d", "2d", '"3d"', "1d", "2d", "3d"),
 }
+VALUES[TEXTS._replace(metavar="URL")] = VALUES[TEXTS]
 TEXT = ("a", "b", '"c"', "a", "b", "c")
 
 
