@@ -192,6 +192,12 @@ class DiskFull(Unavailable):
     code = "disk_full"
 
 
+class CodecFailed(Unavailable):
+    """A value cannot be encrypted or decrypted here: a key is missing, or the codec failed. Nothing is lost."""
+
+    code = "codec_failed"
+
+
 class WrongGroup(Unavailable):
     """This id belongs to another group now, and this node does not know it yet. Try again."""
 

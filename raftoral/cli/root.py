@@ -62,6 +62,7 @@ _COMMANDS: Final = {
     "nodes": ("nodes.app", "List the nodes of the cluster, or remove one."),
     "tokens": ("tokens.app", "List the tokens of the API, make one, or revoke one."),
     "certs": ("certs.app", "Make the certificates for `raftoral start --tls`."),
+    "keys": ("keys.app", "Make the keys for `raftoral start --encryption`."),
     "upgrade": ("cluster.upgrade", "Show the release of each node, or finish an upgrade."),
     "backup": ("backup.backup", "Back up the whole cluster into a new file, while it goes on."),
     "restore": ("backup.restore", "Make a new cluster from a backup."),
