@@ -2,12 +2,13 @@
 
 Owns the mapping of values to bytes. The rule it keeps: equal values give equal bytes on every node
 and every Python build (map keys sorted, integers shortest, no float, extension types 1-4 for exact
-kinds). Reading is bounded before and while it parses. Source: the msgpack specification.
+kinds, 5 for what a codec has sealed). Reading is bounded before and while it parses. Source: the msgpack specification.
 """
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from math import isfinite
@@ -44,6 +45,40 @@ _pack: Final = msgpack.Packer().pack
 
 _DECIMAL, _MONEY, _DURATION, _TIMESTAMP = 1, 2, 3, 4
 _PLAIN: Final = frozenset({type(None), bool, str, bytes})
+
+
+# ------------------------------------------------------------------ sealed values
+DIGEST_BYTES: Final = 16
+_SEALED: Final = 5
+_SEAL: Final = b"\xc1enc"
+_SEAL_HEAD: Final = len(_SEAL) + DIGEST_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class Sealed:
+    """A value as a codec has encoded it, with the keyed digest of its plain bytes."""
+
+    digest: bytes
+    data: bytes
+
+
+def may_be_sealed(data: bytes) -> bool:
+    """Return False if packed bytes surely hold no `Sealed`, without reading them."""
+    return _SEAL in data
+
+
+def bare(data: bytes) -> bytes:
+    """Return packed bytes with only the digest of each `Sealed`: equal for equal plain values."""
+    if _SEAL not in data:
+        return data
+
+    def cut(code: int, inside: bytes) -> msgpack.ExtType:
+        return msgpack.ExtType(code, inside[:_SEAL_HEAD] if code == _SEALED else inside)
+
+    try:
+        return cast("bytes", msgpack.packb(msgpack.unpackb(data, ext_hook=cut)))
+    except (ValueError, msgpack.UnpackException):
+        return data  # They hold no value, so they are equal to themselves only.
 
 
 # ------------------------------------------------------------------ values
@@ -204,6 +239,8 @@ def _to_ext(value: object) -> msgpack.ExtType:
             raise _Unfit("is a time without a zone; use datetime.now(UTC)")
         millis = millis_since_epoch(value)
         return msgpack.ExtType(_TIMESTAMP, millis.to_bytes(8, "big", signed=True))
+    if isinstance(value, Sealed):
+        return msgpack.ExtType(_SEALED, _SEAL + value.digest + value.data)
     if isinstance(value, float):
         raise _Unfit(
             "is a float, which is not exact on every node; use Decimal or int, or declare a float"
@@ -224,12 +261,14 @@ def _decimal_text(number: Decimal) -> str:
     return str(number)
 
 
-def _from_ext(code: int, data: bytes) -> Value:
+def _from_ext(code: int, data: bytes) -> Value | Sealed:
     if code == _DECIMAL:
         return _finite(data.decode("ascii"))
     if code == _MONEY:
         text = data.decode("ascii")
         return Money(_finite(text[3:]), text[:3])
+    if code == _SEALED and data.startswith(_SEAL) and len(data) >= _SEAL_HEAD:
+        return Sealed(data[len(_SEAL) : _SEAL_HEAD], data[_SEAL_HEAD:])
     if len(data) != 8:
         raise ValueError(f"extension {code} of {len(data)} bytes")
     if code == _DURATION:

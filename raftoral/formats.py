@@ -39,6 +39,7 @@ NEEDS: Final = {
     "enact": 2,
     "addtoken": 2,
     "revoke": 2,
+    "codec": 2,  # No value is sealed before this is committed.
     # These two begin a format, so they are only written where every node can read it.
     "form.format": OLDEST,
     "format": OLDEST,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import bare, pack_record, unpack_record
 from raftoral.machines import layout
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.failures import outcome_unknown
@@ -62,7 +62,7 @@ def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
     known = _find(reader, run.id, path) or _find(reader, run.id, EVERY_OTHER)
     if known is None:
         return run.keys
-    return known.keys if known.call == call else known.other
+    return known.keys if bare(known.call) == bare(call) else known.other
 
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
@@ -70,7 +70,7 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     if run.keys == run.generation:
         return b""
     known = _find(reader, run.id, path)
-    return known.answer if known is not None and known.call == call else b""
+    return known.answer if known is not None and bare(known.call) == bare(call) else b""
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
@@ -79,6 +79,16 @@ def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
         return {}
     prefix = _parts_prefix(run, path)
     return {key[len(prefix) :].decode(): data for key, data in reader.scan(prefix)}
+
+
+def events_of(reader: Reader, run: Run) -> list[bytes]:
+    """Return all events that `answer_of` and `parts_of` can give."""
+    prefix = layout.again_key(run.id, "")
+    found = (
+        data if b"\0" in key[len(prefix) :] else Known(*unpack_record(data)).answer
+        for key, data in reader.scan(prefix)
+    )
+    return [data for data in found if data]
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:

@@ -13,12 +13,12 @@ from dataclasses import astuple, dataclass, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import pack, pack_record, unpack_record
+from raftoral.codec import bare, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, RunId
 from raftoral.machines import layout, runs
 from raftoral.machines.growing import arrive
-from raftoral.machines.step import Refused, canonical
+from raftoral.machines.step import Refused, canonical, check_sealed
 from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX
 
@@ -114,7 +114,7 @@ def _put(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
 
 
 def _digest(ok: bool, value: Value) -> bytes:
-    return sha256(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX)).digest()
+    return sha256(bare(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))).digest()
 
 
 def note_opened(step: Step, run: Run, event: CallbackOpened) -> None:
@@ -160,6 +160,7 @@ def complete(step: Step, command: commands.CompleteCallback) -> Result:
     """Complete a callback, once."""
     run, path, record = _of_token(step, command.token)
     value = canonical(command.value, "what completes a callback")
+    check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
     try:
         history.check(event)

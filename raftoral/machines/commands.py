@@ -736,6 +736,14 @@ class Revoke(Command):
     is_certificate: bool
 
 
+@command
+class UseCodec(Command):
+    """From now on new runs are encrypted, by the codec that has this ``mark``. Another one is refused."""
+
+    tag = "codec"
+    mark: bytes
+
+
 ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
     Signal, SetAside, Update, CompleteCallback, BeatCallback,
@@ -743,7 +751,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
-    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke,
+    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, UseCodec,
 )  # fmt: skip
 
 decode: Final = Decoder(ALL).decode

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from raftoral.codec import pack
+from raftoral.codec import bare, pack
 from raftoral.errors import UsageError
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
@@ -29,6 +29,7 @@ from raftoral.replay.history import (
     TimerStarted,
     UpdateAnswered,
     ValueRecorded,
+    sealed_in,
 )
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def for_retry(events: Sequence[Event]) -> Cut:
     if _failure(last) == "CompensationFailed":
         if not all(compensated(events).values()):
             return Cut([*range(end)], [], takes_back=True)
-        if _has_unknown(last.value):
+        if has_unknown(last.value):
             raise UsageError(
                 "this run has a step of which nobody knows whether it was done; its failure says which. "
                 "See to it, then start the run again with the policy `retry_failed`"
@@ -121,7 +122,7 @@ def for_retry(events: Sequence[Event]) -> Cut:
     return Cut(kept, sorted({*range(place, end)} - {*kept}), undone)
 
 
-def _has_unknown(failure: Value) -> bool:
+def has_unknown(failure: Value) -> bool:
     """Return whether a `CompensationFailed` names a step that may or may not have been done."""
     match failure:
         case [_, _, {"steps": dict(steps)}]:
@@ -195,7 +196,7 @@ def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
         event = events[place]
         if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
             continue
-        if _packed(event.value) != failure:
+        if _packed(event.value) != failure and not _may_be(event.value, last.value):
             continue
         if isinstance(event, CallbackEnded):
             # Its token is used up, and its time may be over: it has to be opened again.
@@ -209,5 +210,12 @@ def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
     return "", end
 
 
+def _may_be(failure: Value, end: Value) -> bool:
+    """Return whether a failure that a group wrote, and so is plain, has the name of a sealed ``end``."""
+    if not (isinstance(failure, list) and isinstance(end, list)):
+        return False
+    return bool(sealed_in(end)) and not sealed_in(failure) and failure[0] == end[0]
+
+
 def _packed(value: Value) -> bytes:
-    return pack(value, floats=True, bytes_max=EVENT_BYTES_MAX)
+    return bare(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import pack
+from raftoral.codec import bare, pack
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import NOBODY, Epoch, Millis, Position
 from raftoral.machines import (
@@ -229,7 +229,7 @@ def adopt(step: Step, command: commands.Adopt) -> Result:
     events = _prefix(command)
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
-    input_hash = sha256(pack(started.input, floats=True)).digest()
+    input_hash = sha256(bare(pack(started.input, floats=True))).digest()
     gone = removed.find(step.txn, command.run_id)
     if gone is not None:
         work = removed.work_of(command.name, input_hash)
@@ -253,6 +253,7 @@ def adopt(step: Step, command: commands.Adopt) -> Result:
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
         search=tuple(command.search),
         source=source,
+        encrypted=bool(history.sealed_in(started.input)),
         retention=command.retention,
         id_retention=command.id_retention,
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from raftoral.codec import bare
 from raftoral.ids import Millis, RunId
 from raftoral.machines import layout, outbox, runs, search
 
@@ -42,7 +43,11 @@ class Filter:
             and self.version in (None, run.version)
             and (self.started_from is None or run.started_at >= self.started_from)
             and (self.started_before is None or run.started_at < self.started_before)
-            and (not self.cells or self.cells.items() <= search.cells(reader, run).items())
+            and (
+                not self.cells
+                or self.cells.items()
+                <= {(path, bare(data)) for path, data in search.cells(reader, run).items()}
+            )
         )
 
     def facet(self) -> bytes:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import pack, pack_record, unpack, unpack_record
+from raftoral.codec import bare, pack, pack_record, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import layout, runs
 from raftoral.machines.events import Answered, Signalled, Warned
-from raftoral.machines.step import Refused, canonical, found
+from raftoral.machines.step import Refused, canonical, check_sealed, found
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived
 
@@ -87,7 +87,7 @@ def _deliver(step: Step, run: Run, kind: _Kind, name: str, mail_id: str, payload
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
-    canonical(payload, f"the payload of a {kind.noun}")
+    check_sealed(run, canonical(payload, f"the payload of a {kind.noun}"))
     count_key = kind.count_key(run.id, name)
     number = layout.number_of(step.txn.get(count_key))
     if number - _oldest_number(step.txn, run.id, kind, name, number) >= MAILBOX_MAX:
@@ -157,7 +157,7 @@ def _remove_oldest(
 
 
 def _packed(mail_id: str, payload: Value) -> bytes:
-    return pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX)
+    return bare(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
 
 
 def put_back(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:

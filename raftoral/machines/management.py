@@ -5,7 +5,7 @@ It never sees the state of a run. `apply` is total: a bad command is a refusal. 
 ``j/<nonce>`` joins, ``g/<id>`` the members that a group is meant to have, ``a/<id>`` those that it
 had when it last told, ``o/<id>`` nodes that were moved out of it and may still have its data,
 ``l/<id>`` nodes in memory that learn it, ``d/...`` definitions, ``c`` clock, ``f`` the
-format, if it is not the first.
+format, if it is not the first, ``K`` the mark of the codec, if values are encrypted.
 
 A node without a disk forgets its votes when it stops. So if it joins nodes with disks it never votes: it
 learns some groups, can own their runs, and keeps these groups until it leaves. If no node has a disk when it
@@ -98,6 +98,14 @@ def cluster(reader: Reader) -> tuple[str, int] | None:
         return None
     name, groups = unpack_record(data)
     return name, groups
+
+
+CODEC: Final = b"K"
+
+
+def codec_mark(reader: Reader) -> bytes:
+    """Return what tells the cluster's codec from others; empty if it encrypts nothing."""
+    return reader.get(CODEC) or b""
 
 
 def cluster_format(reader: Reader) -> int:
@@ -341,6 +349,12 @@ class Management:
                     return ["ok"], ()
                 case commands.AddToken() as token:
                     access.add(txn, now, token)
+                    return ["ok"], ()
+                case commands.UseCodec(mark):
+                    if codec_mark(txn) not in (b"", mark):
+                        why = "this cluster has other keys; start the node with its key file"
+                        return ["refused", "codec_failed", why], ()
+                    txn.put(CODEC, mark)
                     return ["ok"], ()
                 case commands.Revoke() as revoked:
                     access.revoke(txn, revoked)

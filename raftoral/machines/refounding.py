@@ -36,7 +36,7 @@ GAP: Final = 2**20
 
 _NODES: Final = b"n/"
 _GONE: Final = b"x/"
-_KEPT: Final = (*catalog.PREFIXES, access.REVOKED, _GONE)
+_KEPT: Final = (*catalog.PREFIXES, access.REVOKED, management.CODEC, _GONE)
 """No tokens: some may have been revoked since the state was taken."""
 
 

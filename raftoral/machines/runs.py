@@ -141,6 +141,8 @@ class Run(NamedTuple):
     """Its place in a queue: session, queue, key and priority; see `raftoral.machines.queued`."""
     newest: bool = False
     """Whether its owner has to choose its version: it began anew, and its code asked for the newest."""
+    encrypted: bool = False
+    """Whether its values are sealed by a codec. Its input decides that, once."""
 
     @property
     def live(self) -> bool:

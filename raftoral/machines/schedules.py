@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import Sealed, bare, pack_record, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
 from raftoral.machines import commands, layout, outbox, runs
@@ -141,7 +141,7 @@ def put(step: Step, command: commands.PutSchedule) -> Result:
     check_slot(step.txn, command.schedule)
     spec = _check_spec(command.spec)
     known = find(step.txn, command.schedule)
-    if known is not None and known.spec == command.spec:
+    if known is not None and (known.spec == command.spec or _sealed_alike(known.plan, spec)):
         return ["ok", "known", known.revision]
     if command.instead_of != (0 if known is None else known.revision):
         raise Refused(
@@ -336,6 +336,12 @@ def _check_id(schedule: str) -> None:
     runs.check_run_id(schedule)
 
 
+def _sealed_alike(old: Spec, new: Spec) -> bool:
+    """Return whether two differ only in how the same input was sealed."""
+    same = bare(old.input) == bare(new.input) and replace(old, input=new.input) == new
+    return same and old.input != new.input
+
+
 def _check_spec(data: bytes) -> Spec:
     try:
         values = unpack_record(data)
@@ -350,7 +356,7 @@ def _check_spec(data: bytes) -> Spec:
         raise UsageError(f"an overlap is one of {', '.join(OVERLAPS)}, not {spec.overlap!r:.40}")
     if max(len(spec.when), len(spec.zone), len(spec.name)) > TEXT_LENGTH_MAX:
         raise UsageError(f"name, times and zone have at most {TEXT_LENGTH_MAX} characters each")
-    if not isinstance(canonical(spec.input, "the input of a schedule"), list | dict):
+    if not isinstance(canonical(spec.input, "the input of a schedule"), list | dict | Sealed):
         raise UsageError("the input of a schedule is a list by position or a map by name")
     return spec
 

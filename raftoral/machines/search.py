@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import pack
+from raftoral.codec import bare, pack
 from raftoral.errors import LimitExceeded, UsageError
 from raftoral.machines import layout
 from raftoral.machines.events import Warned
@@ -67,7 +67,7 @@ def _drop(txn: Transaction, run: Run, path: str) -> None:
 
 def facet(path: str, data: bytes) -> bytes:
     """Return the facet of runs whose cell ``path`` has these canonical bytes."""
-    return layout.facet("cell", path, data)
+    return layout.facet("cell", path, bare(data))
 
 
 def _list_key(run: Run, path: str, data: bytes) -> bytes:

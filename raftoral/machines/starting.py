@@ -9,6 +9,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
+from raftoral.codec import bare, may_be_sealed
 from raftoral.errors import UsageError
 from raftoral.ids import Epoch, Position
 from raftoral.machines import (
@@ -137,7 +138,7 @@ def _next_generation(step: Step, command: commands.StartRun) -> int:
     known = removed.find(step.txn, command.run_id)
     if known is None:
         return 0
-    work = removed.work_of(command.name, sha256(command.input).digest())
+    work = removed.work_of(command.name, sha256(bare(command.input)).digest())
     copy = command.request != "" and known.request == removed.digest(command.request)
     if copy or command.policy != RETRY_FAILED or known.status == COMPLETED:
         same = copy or (command.policy != REJECT and known.work == work)
@@ -154,7 +155,7 @@ def _new(step: Step, command: commands.StartRun, old: Run | None, generation: in
         command.name,
         command.version,
         command.meaning_hash,
-        sha256(command.input).digest(),
+        sha256(bare(command.input)).digest(),
         command.catalog_index,
         status_of(owner, None),
         owner,
@@ -171,6 +172,7 @@ def _new(step: Step, command: commands.StartRun, old: Run | None, generation: in
         request=command.request,
         retention=command.retention if old is None else max(command.retention, old.retention),
         id_retention=command.id_retention,
+        encrypted=may_be_sealed(command.input) and bool(history.sealed_in(value_of(command.input))),
     )
 
 
@@ -204,7 +206,7 @@ def _gives_way(known: Run, command: commands.StartRun) -> bool:
 
 def does_same(known: Run, command: commands.StartRun) -> bool:
     """Return whether a run is of the workflow and the input that are to be started."""
-    return known.name == command.name and known.input_hash == sha256(command.input).digest()
+    return known.name == command.name and known.input_hash == sha256(bare(command.input)).digest()
 
 
 def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:

@@ -9,6 +9,7 @@ from raftoral.codec import VALUE_BYTES_MAX, unpack
 from raftoral.errors import CorruptionError, LimitExceeded, RaftoralError, UsageError
 from raftoral.machines import removed, runs
 from raftoral.machines.placement import slot_of
+from raftoral.replay.history import sealed_in
 
 if TYPE_CHECKING:
     from raftoral.ids import Index, Millis, RunId
@@ -74,3 +75,10 @@ def canonical(data: bytes, what: str) -> Value:
         return unpack(data)
     except CorruptionError:
         raise UsageError(f"{what} is not in the canonical form of values") from None
+
+
+def check_sealed(run: Run, value: Value) -> None:
+    """Refuse a plain value for an encrypted run, and a sealed one for a plain run."""
+    if run.encrypted != bool(sealed_in(value)):
+        how = "encrypted, and this value is not" if run.encrypted else "not encrypted"
+        raise Refused("codec_failed", f"run {run.id} is {how}; try again on a node with the keys")

@@ -19,7 +19,15 @@ import re
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
-from raftoral.codec import VALUE_BYTES_MAX, pack, trimmed, unpack, unpack_first, unpack_trusted
+from raftoral.codec import (
+    VALUE_BYTES_MAX,
+    Sealed,
+    pack,
+    trimmed,
+    unpack,
+    unpack_first,
+    unpack_trusted,
+)
 from raftoral.errors import CorruptionError, ReleaseTooOld
 
 if TYPE_CHECKING:
@@ -504,6 +512,17 @@ def parts_to_redo(failure: Value) -> list[str]:
             return []
 
 
+SEALED_FAILURE: Final = "raftoral.sealed"
+"""The name under which the details of an encrypted failure keep the whole of it."""
+
+
+def sealed_in(value: object) -> Sealed | None:
+    """Return what a codec has made of a stored value or failure; None if it is plain."""
+    if type(value) is list and len(value) == 3 and type(value[2]) is dict:
+        value = value[2].get(SEALED_FAILURE)
+    return value if type(value) is Sealed else None
+
+
 def is_inside(part: str, others: Iterable[str]) -> bool:
     """Return whether a part is one of ``others``, or a part of one of them."""
     return any(part == other or part.startswith(f"{other}/") for other in others)
@@ -528,10 +547,18 @@ def take(data: bytes) -> Event:
 
 def check(event: Event) -> None:
     """Refuse an event whose fields are not what they must be, with `CorruptionError`."""
-    if not _fits(event):
+    if not _fits(event) and not _fits_sealed(event):
         raise CorruptionError(
             f"the fields of this {type(event).__name__} are not what they must be"
         )
+
+
+def _fits_sealed(event: Event) -> bool:
+    if isinstance(event, Logged) and sealed_in(event.text):
+        return _fits(event._replace(text=""))
+    if isinstance(event, ChildRequested | ContinuedAsNew) and sealed_in(event.input):
+        return _fits(event._replace(input=[]))
+    return False
 
 
 def _fits(event: Event) -> bool:

@@ -78,6 +78,7 @@ EVERY: list[Command] = [
     commands.Enact("order", 2),
     commands.AddToken("ab" * 32, "ci", ["read"], 1_000),
     commands.Revoke("ab" * 6, False),
+    commands.UseCodec(b"mark"),
 ]
 
 
