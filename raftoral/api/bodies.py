@@ -403,6 +403,7 @@ class History:
     source: str
     ir: str
     events: list[HistoryEvent]
+    stored: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -158,6 +158,7 @@ def history_body(view: HistoryView) -> bodies.History:
         view.source,
         base64.b64encode(view.ir).decode("ascii"),
         [_event(*each) for each in zip(count(), view.times, view.events)],
+        [base64.b64encode(data).decode("ascii") for data in view.stored],
     )
 
 

@@ -465,6 +465,7 @@ def history_of(body: dict[str, Any]) -> HistoryView:
     events = [_stored(event["bytes"]) for event in body["events"]]
     times = [event["at"] for event in body["events"]]
     ir = base64.b64decode(body["ir"])
+    body = {**body, "stored": [base64.b64decode(data) for data in body.get("stored", ())]}
     return _view({**body, "events": events, "times": times, "ir": ir}, HistoryView)
 
 

@@ -100,6 +100,26 @@ TRY_AGAIN: Final = frozenset(
 """Refusals after which a settlement is worked out again; after others the run is handed over."""
 
 
+WITHHELD: Final = "the reason is not stored, since the run is encrypted"
+"""Stands in the log for a reason that may quote values."""
+
+
+class Opened(Protocol):
+    """The plain forms of what the owner of an encrypted run reads from its group."""
+
+    def event(self, stored: bytes) -> bytes:
+        """Return a plain event."""
+        ...
+
+    def payload(self, stored: Value) -> Value:
+        """Return the plain payload of a signal or an update."""
+        ...
+
+    def call(self, plain: bytes) -> bytes:
+        """Return what the group knows a call by."""
+        ...
+
+
 class Surroundings(Protocol):
     """What the owner of a run sees around it."""
 
@@ -285,9 +305,31 @@ class RunOwner:
     """
 
     __slots__ = (
-        "_answers", "_around", "_attempts", "_caught_up", "_claimed", "_events_max", "_flight",
-        "_losses", "_me", "_parking", "_parts", "_permits", "_takers", "_taking", "_todo", "_unsent", "chain", "held", "leaving", "missing", "replay",
-        "run", "slow", "stuck",
+        "_answers",
+        "_around",
+        "_attempts",
+        "_caught_up",
+        "_claimed",
+        "_events_max",
+        "_flight",
+        "_losses",
+        "_me",
+        "_parking",
+        "_parts",
+        "_permits",
+        "_takers",
+        "_taking",
+        "_todo",
+        "_unsent",
+        "chain",
+        "held",
+        "leaving",
+        "missing",
+        "opened",
+        "replay",
+        "run",
+        "slow",
+        "stuck",
     )  # fmt: skip
 
     def __init__(
@@ -296,6 +338,7 @@ class RunOwner:
         """``events_max`` bounds one settlement: a test settles event by event."""
         self.run = run
         self.replay: Replay | None = None
+        self.opened: Opened | None = None
         self.chain = b""
         """The digest of the history as far as it was fed."""
         self.stuck = ""
@@ -339,6 +382,8 @@ class RunOwner:
         self.replay = replay
         self.chain = chained(b"", events)
         beside = runs.beside(self._around.reader, self.run)
+        if self.opened is not None:
+            self.chain, beside = self.run.chain, [*map(self.opened.event, beside)]
         replay.feed_all(self._around.paced([*events, *beside]))
 
     # -------------------------------------------------------------- what happened
@@ -527,6 +572,8 @@ class RunOwner:
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
         bug = self.bug()
+        if bug and self.run.encrypted:
+            bug = WITHHELD
         if bug != self.run.fault and self._parking != bug:
             self._parking = bug
             return Ready(park=bug)
@@ -689,6 +736,7 @@ class RunOwner:
                     todo.wake.append((path, at))
             case deciding.SetAside(signal_id, reason):
                 run = self.run
+                reason = WITHHELD if run.encrypted else reason
                 todo.aside.append(SetAside(run.id, run.epoch, signal_id, reason))
             case _:
                 assert_never(decision)
@@ -786,11 +834,16 @@ class RunOwner:
 
     def signal(self, name: str) -> tuple[str, Value] | None:
         """Return id and payload of the oldest signal of that name that was not taken."""
-        return runs.oldest_mail(self._around.reader, self.run.id, name)
+        return self._mail(runs.oldest_mail(self._around.reader, self.run.id, name))
 
     def request(self, name: str) -> tuple[str, Value] | None:
         """Return id and payload of the oldest update of that name that was not taken."""
-        return runs.oldest_update(self._around.reader, self.run.id, name)
+        return self._mail(runs.oldest_update(self._around.reader, self.run.id, name))
+
+    def _mail(self, stored: tuple[str, Value] | None) -> tuple[str, Value] | None:
+        if stored is None or self.opened is None:
+            return stored
+        return stored[0], self.opened.payload(stored[1])
 
     def last_beat(self, path: str) -> Millis:
         """Return when the holder of a callback's token was last heard of."""
@@ -820,7 +873,8 @@ class RunOwner:
         run, options = self.run, wait.effect.options
         path, before = options.outcome_of or (wait.path, 0)
         attempt, last = before + wait.attempt, wait.last_heartbeat
-        keys = again.keys_of(self._around.reader, run, path, wait.call)
+        call = wait.call if self.opened is None else self.opened.call(wait.call)
+        keys = again.keys_of(self._around.reader, run, path, call)
         return ActivityContext(
             run.id,
             keys,
@@ -843,11 +897,16 @@ class RunOwner:
         }
         for part, position in wait.parts.items():
             known[part] = runs.event(reader, self.run, position)
+        if self.opened is not None:
+            known = {part: self.opened.event(data) for part, data in known.items()}
         return Memory(known, self.no_room(), wait.attempt - wait.lost - wait.forgiven)
 
     def answered(self, path: str, call: bytes) -> Event | None:
         """Return how the step was answered before the run was retried; None if that does not hold."""
+        call = call if self.opened is None else self.opened.call(call)
         data = again.answer_of(self._around.reader, self.run, path, call)
+        if data and self.opened is not None:
+            data = self.opened.event(data)
         return decode(data) if data else None
 
     # -------------------------------------------------------------- looking

@@ -6,7 +6,7 @@ import os
 import re
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
@@ -14,6 +14,9 @@ from raftoral.runtime.settings import LISTEN, STOP_GRACE_S
 from raftoral.security.tls import TlsFiles
 from raftoral.transport.addresses import ip_of, is_loopback, split_address
 from raftoral.values import span_of
+
+if TYPE_CHECKING:
+    from raftoral.security.keys import Codec
 
 LOST_AFTER_MIN: Final = timedelta(seconds=10)
 """A node that restarts, or whose machine is busy, must not be taken for lost."""
@@ -78,6 +81,8 @@ class NodeConfig:
     https_cert: str = ""
     https_key: str = ""
     tls_mode: str = "require"
+    encryption: str | Codec | None = None
+    plain_cells: tuple[str, ...] = ()
 
     @property
     def election_timeout_s(self) -> float:

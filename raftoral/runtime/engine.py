@@ -39,6 +39,7 @@ from raftoral.runtime.execution.port import GroupPort
 from raftoral.runtime.health import Told
 from raftoral.runtime.names import Names
 from raftoral.runtime.parts import Parts, real_parts
+from raftoral.runtime.sealing import Sealer
 from raftoral.runtime.seeds import Seeds
 from raftoral.runtime.services.conditions import Condition
 from raftoral.runtime.settling_in import deploy_all, settle_in, until_copied
@@ -53,6 +54,7 @@ from raftoral.runtime.state import (
 from raftoral.runtime.stopping import wind_down
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
+from raftoral.security.keys import KeyRing
 from raftoral.security.tls import Tls
 from raftoral.transport.base import Local
 from raftoral.values import millis_since_epoch
@@ -105,6 +107,10 @@ class Engine:
         self.warnings: list[WarningView] = []
         """What only this node knows, from its start."""
         self.config, self._tls = self._certified(config.checked())
+        codec = (
+            KeyRing(config.encryption) if isinstance(config.encryption, str) else config.encryption
+        )
+        self._sealer = None if codec is None else Sealer(codec, config.plain_cells)
         self.loader = Loader(registry)
         self.executors: dict[GroupId, Executor] = {}
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -297,6 +303,8 @@ class Engine:
             self._condition,
             self.wall,
         )
+        if self._sealer is not None:
+            self.services.routing.encryption.use(self._sealer)
         self.services.routing.serve("group.show", partial(serve_groups, self))
         self.host.on_peer_lost = self.services.peer_lost
         self.host.on_leadership = self.services.leads
@@ -355,6 +363,11 @@ class Engine:
         await settle_in(self.host, me, self.config, len(self.executors))
         if self._is_new:
             await until_copied(self.host, cast("int", self.config.expect), self._ask_for)
+        if self.services.routing.encryption.is_on:
+            try:
+                await self.services.routing.encryption.agreed()
+            except Unavailable as error:
+                log.warning("this node cannot encrypt, so it starts no runs: %s", error)
         for queue in self.loader.queues():
             self.services.permits.declare(queue)
         own = self.loader.python_definitions()
@@ -579,6 +592,8 @@ class Engine:
         await self.transport.close()
         self._attempts.close()
         self._watchdog.stop()
+        if hasattr(self, "services"):
+            self.services.routing.encryption.close()
         if self._store is not None:
             try:
                 if self._retires:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Span
     from raftoral.runtime.runs import Run
     from raftoral.runtime.views import DefinitionView
+    from raftoral.security.keys import Codec
     from raftoral.storage.folder import Claim
 
 __all__ = ["HTTP", "LISTEN", "Node"]
@@ -74,6 +75,8 @@ class Node(Calls):
       same values on every node. Time when the cluster is down does not count.
     - ``dev``: for development on one node. An edited workflow takes the place of what is deployed under its
       version. Live runs continue with it if it fits their histories; the log names the others.
+    - ``encryption``: a file from `raftoral keys create`, or a `Codec`: the values of new runs are stored and sent
+      encrypted, but for the searched cells named in ``plain_cells``. Use the same on every node.
     - ``deploy_key``: a file with the public key that deployments from outside must be signed for. What the
       application itself registers needs no signature. Use the same key on every node.
     """
@@ -98,6 +101,8 @@ class Node(Calls):
         id_retention: Span = ID_RETENTION,
         zone: str = "",
         dev: bool = False,
+        encryption: str | Path | Codec | None = None,
+        plain_cells: Sequence[str] = (),
         deploy_key: str | Path | None = None,
         trust: str = "none",
         origins: Sequence[str] = (),
@@ -133,6 +138,8 @@ class Node(Calls):
             https_cert=str(https_cert),
             https_key=str(https_key),
             tls_mode=tls_mode,
+            encryption=str(encryption) if isinstance(encryption, Path) else encryption,
+            plain_cells=(plain_cells,) if isinstance(plain_cells, str) else tuple(plain_cells),
             deploy_key=None if deploy_key is None else str(deploy_key),
         )
         self.config.checked()

@@ -189,6 +189,18 @@ SETTINGS: Final = (
         "Take only deployments that are signed for this public key (`raftoral certs deployer`); the same on every "
         "node.",
     ),
+    Setting(
+        "encryption",
+        PATH,
+        None,
+        "Encrypt the values of new runs with this key file (`raftoral keys create`); the same on every node.",
+    ),
+    Setting(
+        "plain_cells",
+        TEXTS._replace(metavar="CELL"),
+        None,
+        "Searched cells that are not encrypted; the same on every node.",
+    ),
     Setting("insecure", FLAG, False, "Allow plain connections beyond this machine."),
     Setting(
         "stop_grace",

@@ -206,7 +206,8 @@ class HistoryView:
     ``times`` say when each event was settled: milliseconds since 1970 on the group's clock.
 
     ``kind``, ``source`` and ``ir`` are those of the definition that it is pinned to, so that an
-    exported history can be stepped through anywhere.
+    exported history can be stepped through anywhere. ``stored`` are the events of an encrypted run as its
+    group keeps them; an export holds only those.
     """
 
     run_id: str
@@ -220,6 +221,7 @@ class HistoryView:
     kind: str = ""
     source: str = ""
     ir: bytes = b""
+    stored: list[bytes] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from raftoral.replay.divergence import Divergence, explain, render
 from raftoral.replay.history import RunStarted, check, decode
 from raftoral.replay.interpreter import Replay, undone_otherwise
 from raftoral.runtime.execution.watchdog import StepTooLong
+from raftoral.runtime.sealing import readable
 from raftoral.runtime.services.rhx import read_rhx
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
     from raftoral.replay.history import Event
     from raftoral.runtime.views import HistoryView
+    from raftoral.security.keys import Codec
 
 _UNWATCHED: Final = nullcontext()
 
@@ -49,8 +51,11 @@ def replay(path: str | Path, code: Code = None) -> None:
         raise AssertionError(f"the history in {path} does not fit the code\n{told}")
 
 
-def load(path: str | Path) -> HistoryView:
-    """Return a stored history; `UsageError` if the file cannot be read or holds none."""
+def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
+    """Return a stored history; `UsageError` if the file cannot be read or holds none.
+
+    An encrypted one needs its ``codec``, or the key file in ``RAFTORAL_ENCRYPTION``.
+    """
     try:
         view = read_rhx(Path(path).read_bytes())
         for data in view.events:
@@ -59,7 +64,7 @@ def load(path: str | Path) -> HistoryView:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except CorruptionError as error:
         raise UsageError(f"{path} is no history that can be read: {error}") from None
-    return view
+    return readable(view, codec)
 
 
 def departure(view: HistoryView, code: Code = None) -> Divergence | None:

@@ -19,6 +19,7 @@ from raftoral.lang.render import render_all
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_app, load_workflows
 from raftoral.registry.files import beside, read_file
+from raftoral.runtime.sealing import readable
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
 from raftoral_repl.python import PythonCode
@@ -51,7 +52,7 @@ class Cluster:
 
     def history(self, run: str, generation: int | None = None) -> HistoryView:
         """Return the history of a run."""
-        return self._client.history(run, generation=generation)
+        return readable(self._client.history(run, generation=generation))
 
     def show(self, run: str) -> RunView:
         """Return the state of a run."""

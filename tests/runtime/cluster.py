@@ -107,6 +107,10 @@ class Port:
         """Return None: all nodes can read everything."""
         return None
 
+    def sealer(self) -> Any:
+        """Refuse: these runs are not encrypted."""
+        raise AssertionError
+
     def ask_permit(self, place: Place, _since: Millis, _told: Any) -> Permit:
         """Refuse: these steps wait in no queue."""
         raise AssertionError(place)

@@ -12,15 +12,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.codec import unpack
-from raftoral.errors import RaftoralError, ResultExpired, Unavailable, UnknownRun
+from raftoral.errors import (
+    CodecFailed,
+    InvalidInput,
+    RaftoralError,
+    ResultExpired,
+    Unavailable,
+    UnknownRun,
+)
 from raftoral.machines import children, outbox
 from raftoral.machines.commands import Delivered, Many, NotBegun, OutboxDone, Passed
 from raftoral.machines.outbox import Begin, Say
+from raftoral.owner.core import WITHHELD
 from raftoral.replay.failures import failure_of
+from raftoral.replay.history import sealed_in
 from raftoral.runtime.services.routing import refusal_of
 
 if TYPE_CHECKING:
@@ -174,7 +184,9 @@ class _Lane:
                 pause_s = PAUSE_FIRST_S
             except Exception as error:
                 about = (len(self._waiting), self._source.group, self._to, error)
-                if isinstance(error, Unavailable):
+                if isinstance(error, CodecFailed) and pause_s == PAUSE_FIRST_S:
+                    log.warning("%d messages of group %d to group %d wait: %s", *about)
+                elif isinstance(error, Unavailable):
                     log.debug("%d messages of group %d to group %d wait: %s", *about)
                 else:
                     log.exception("%d messages of group %d to group %d wait: %s", *about)
@@ -233,6 +245,9 @@ class _Lane:
 
     async def _begin(self, number: int, begin: Begin) -> Delivered | _Settled:
         given = unpack(begin.input)
+        encrypted = sealed_in(given) is not None
+        if encrypted:
+            given = await self._source.routing.encryption.open(given)
         try:
             start = await self._source.starts.command(
                 begin.run_id,
@@ -242,12 +257,18 @@ class _Lane:
                 policy=begin.policy,
                 parent=begin.parent,
             )
+            if encrypted:
+                start = replace(
+                    start, input=await self._source.routing.encryption.seal(start.input)
+                )
         except Unavailable:
             raise
         except RaftoralError as error:
             # An earlier copy may have come through, when another version was the newest.
             if await self._is_there(begin.run_id):
                 return _Settled(number)
+            if encrypted and isinstance(error, InvalidInput):
+                return _refused(number, begin, InvalidInput(f"its input does not fit; {WITHHELD}"))
             return _refused(number, begin, error)
         return Delivered(self._source.group, number, self._source.low(), start.encode())
 

@@ -22,6 +22,7 @@ from raftoral.owner.core import (
     EVENT_FRAME_BYTES,
     RETRY_MS,
     SETTLE_BYTES_MAX,
+    WITHHELD,
     AttemptCut,
     AttemptEnded,
     AttemptHeld,
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.alarms import Alarms
     from raftoral.runtime.execution.attempts import Attempt, Attempts, Outcome
     from raftoral.runtime.execution.port import Port
+    from raftoral.runtime.execution.vault import Vault
     from raftoral.runtime.services.permits import Permit
     from raftoral.values import Value
 
@@ -77,6 +79,8 @@ class Live:
     """Whether an attempt ended without an outcome: the next one is another one for its activity."""
     unfit: str = ""
     """The meaning of a correction that its history does not fit."""
+    vault: Vault | None = None
+    """Its plain values, if it is encrypted and this node has the codec."""
 
     def give_up(self, path: str) -> None:
         """Cancel the attempt of a step, or its waiting for a permit.
@@ -97,6 +101,8 @@ class Live:
     def close(self) -> None:
         """Drop the generators and the attempts under way."""
         self.give_up_attempts()
+        if self.vault is not None:
+            self.vault.close()
         replay, self.core.replay = self.core.replay, None
         if replay is not None:
             replay.close()
@@ -145,7 +151,12 @@ class Driver:
         for path, at in ready.wake:
             self._alarms.later(live.id, path, at)
         if ready.settle is not None:
-            self._settlements.append((live, ready.settle, ready.round))
+            settlement = (live, ready.settle, ready.round)
+            if live.vault is None:
+                assert not live.core.run.encrypted, "without the codec a run has no replay"
+                self._settlements.append(settlement)
+            else:
+                live.vault.submit(ready.settle, partial(self._answered, [settlement]))
         for command in ready.aside:
             self._port.submit(command.encode(), partial(self._heard, live))
         if ready.park is not None:
@@ -338,7 +349,7 @@ class Driver:
         core = live.core
         core.leaving = True
         cut = live.cut or bool(live.attempts)
-        why = _storable(reason)
+        why = WITHHELD if live.vault is not None and core.stuck else _storable(reason)
         epoch = core.run.epoch
 
         def tell(answer: Result | RaftoralError) -> None:

@@ -13,11 +13,12 @@ import asyncio
 import logging
 from collections import Counter, OrderedDict
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.errors import (
+    CodecFailed,
     InvalidInput,
     NonDeterminismError,
     RaftoralError,
@@ -25,16 +26,18 @@ from raftoral.errors import (
     Unavailable,
 )
 from raftoral.ids import NOBODY, Millis, NodeId
-from raftoral.machines import execution, runs
+from raftoral.machines import again, execution, runs
 from raftoral.machines.commands import TakeOver
 from raftoral.machines.placement import home_of
 from raftoral.owner.core import Committed, MailArrived, OwnerChanged, Parked, RunOwner, TimeReached
-from raftoral.replay.history import Logged, RunStarted, decode, is_log
+from raftoral.replay.history import Logged, RunStarted, decode, is_log, sealed_in
 from raftoral.replay.interpreter import Replay, undone_otherwise
+from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral.runtime.execution import stuck
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
 from raftoral.runtime.execution.driver import Driver, Live
+from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
 if TYPE_CHECKING:
@@ -228,6 +231,8 @@ class Executor:
     def problem(self, run_id: RunId) -> str:
         """Return why this node cannot follow a run; empty if it can."""
         live = self.live.get(run_id)
+        if live is not None and live.vault is not None:
+            return live.vault.problem or live.core.stuck or live.core.bug()
         return "" if live is None else live.core.stuck
 
     # -------------------------------------------------------------- generators
@@ -236,9 +241,67 @@ class Executor:
         run = runs.find(self._port.reader, run_id)
         assert run is not None, "an index names a run that is not there"
         del self.asleep[run_id]
+        if run.encrypted:
+            return self._awaken_encrypted(run)
         live = self.live[run_id] = Live(run_id, RunOwner(self._node, run, self._around))
         self._build(live)
         return live
+
+    def _awaken_encrypted(self, run: Run) -> Live:
+        core = RunOwner(self._node, run, self._around, events_max=EVENTS_MAX)
+        live = self.live[run.id] = Live(run.id, core)
+        try:
+            sealer = self._port.sealer()
+        except CodecFailed as error:
+            core.stuck = str(error)
+            return live
+        core.opened = live.vault = Vault(sealer, self._port, run, partial(self._opened, run.id))
+        self._build(live)
+        return live
+
+    def _opened(self, run_id: RunId) -> None:
+        self._agenda.add(run_id)
+        self._work_soon()
+
+    def _is_open(self, live: Live, vault: Vault) -> bool:
+        """Feed an encrypted run what is open; return whether that is all that its owner may read."""
+        core, reader = live.core, self._port.reader
+        if core.replay is None and not (core.stuck or core.slow) and vault.has(()):
+            self._build(live)
+        if core.replay is None and live.definition is not None:
+            vault.has(runs.history(reader, live.id))  # Other code may be compared with it.
+        if not vault.has(
+            data for each in vault.backlog if isinstance(each, Committed) for data in each.events
+        ):
+            return False
+        backlog, fed = [*vault.backlog], list[bytes]()
+        vault.backlog.clear()
+        for each in backlog:
+            if isinstance(each, Committed):
+                fed += each.events
+                plain = Committed(each.run, each.base, [*map(vault.event, each.events)])
+                self._follow(live, partial(core.step, plain))
+            else:
+                core.step(each)
+        vault.fed(fed)
+        oldest = [
+            (runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update)(
+                reader, live.id, wait.effect.name
+            )
+            for wait in (() if core.replay is None else core.replay.waits.values())
+            if isinstance(wait, SignalWait | UpdateWait)
+        ]
+        return vault.has(filter(None, (sealed_in(mail[1]) for mail in oldest if mail)))
+
+    def _history(self, live: Live) -> list[bytes]:
+        """Return the plain events of a run; `Unavailable` until those of an encrypted one are open."""
+        reader, run, vault = self._port.reader, live.core.run, live.vault
+        events = runs.history(reader, live.id)
+        if not run.encrypted:
+            return events
+        if vault is None or not vault.has(events):
+            raise Unavailable(f"run {live.id} is not decrypted yet; try again")
+        return [*map(vault.event, events)]
 
     def _build(self, live: Live) -> None:
         core = live.core
@@ -248,7 +311,12 @@ class Executor:
                 self._behind.add(live.id)
                 return
             live.definition, core.missing, begin = found
-            events = runs.history(self._port.reader, live.id)
+            if live.vault is not None:
+                reader, run = self._port.reader, core.run
+                more = (*runs.beside(reader, run), *again.events_of(reader, run))
+                if not live.vault.has((*runs.history(reader, live.id), *more)):
+                    return
+            events = self._history(live)
             replay = Replay(live.id, begin, known=events)
         except RaftoralError as error:
             core.stuck = str(error)
@@ -285,7 +353,7 @@ class Executor:
             self._drop(live)
             self._try_later(live)
         except NonDeterminismError as error:
-            core.stuck = self._departure(core.run, error)
+            core.stuck = self._departure(live, error)
         except RaftoralError as error:
             core.stuck = str(error)
         except BaseException as error:
@@ -301,10 +369,13 @@ class Executor:
         pause = min(SLOW_AGAIN_MS * 2 ** (self._slow[live.id] - 1), SLOW_AGAIN_MS_MAX)
         self._alarms.later(live.id, "", Millis(self._port.now() + pause))
 
-    def _departure(self, run: Run, error: NonDeterminismError) -> str:
-        found = self._definition(run)
+    def _departure(self, live: Live, error: NonDeterminismError) -> str:
+        found = self._definition(live.core.run)
         assert found is not None, "a run without a definition has no replay"
-        events = runs.history(self._port.reader, run.id)
+        try:
+            events = self._history(live)
+        except Unavailable:
+            return str(error)
         return stuck.departure(error, found[2], events, self._watchdog)
 
     def _drop(self, live: Live) -> None:
@@ -323,7 +394,7 @@ class Executor:
         surplus = len(self.live) - self.generators_max
         for _ in range(min(2 * surplus, LOOKS_FOR_REST)):
             run_id, live = next(iter(self.live.items()))
-            if live.core.resting() and surplus > 0:
+            if live.core.resting() and surplus > 0 and not (live.vault and live.vault.busy):
                 self.asleep[run_id] = _asleep(live.core.run.owner, live.core.waiting_for())
                 del self.live[run_id]
                 self._drop(live)
@@ -398,7 +469,9 @@ class Executor:
                 self._drop(live)
             return
         self._agenda.add(run.id)
-        if live is not None:
+        if live is not None and live.vault is not None and live.core.replay is not None:
+            live.vault.backlog.append(Committed(run, base, events))
+        elif live is not None:
             core = live.core
             self._follow(live, lambda: core.step(Committed(run, base, events)))
 
@@ -419,7 +492,8 @@ class Executor:
         live = self.live.get(run.id)
         if live is None or run.epoch <= live.core.run.epoch:
             return
-        if live.core.slow or (lost == self._node and live.core.replay is not None):
+        lags = live.vault is not None and live.vault.backlog
+        if lags or live.core.slow or (lost == self._node and live.core.replay is not None):
             # Another node owns the run now: start over from what is settled (semantics 3.5), once all
             # events of this batch were seen.
             self._regenerated(run)
@@ -435,6 +509,8 @@ class Executor:
             return
         if live.core.bug() and not run.fault:
             self._regenerated(run)
+        elif live.vault is not None and live.vault.backlog:
+            live.vault.backlog.append(Parked(run))
         else:
             live.core.step(Parked(run))
 
@@ -448,7 +524,7 @@ class Executor:
         for data in filter(is_log, events):
             line = decode(data)
             assert isinstance(line, Logged)
-            log.info("run %s: %s", run.id, line.text)
+            log.info("run %s: %s", run.id, "encrypted" if run.encrypted else line.text)
 
     # -------------------------------------------------------------- looking at runs
     def _work(self) -> None:
@@ -485,6 +561,8 @@ class Executor:
             live = self._awaken(run_id)
         else:
             self.live.move_to_end(run_id)
+        if live.vault is not None and not self._is_open(live, live.vault):
+            return
         if self._cut.get(run_id) == live.core.run.epoch:
             # Only a new epoch gives the next attempt a number of its own.
             live.cut = True
@@ -613,7 +691,10 @@ class Executor:
         run = live.core.run
         if missing := self._loader.missing(definition):
             raise RunConflict(f"run {run_id} stays on version {run.version}: {missing}")
-        if run.owner != self._node or not self._published or not live.core.idle():
+        lags = live.vault is not None and (
+            live.vault.busy or not (live.core.replay or live.core.stuck or live.core.slow)
+        )
+        if lags or run.owner != self._node or not self._published or not live.core.idle():
             raise Unavailable(f"something of run {run_id} is under way; try again")
         unfit = self._unfit(live, definition, other_undo=other_undo)
         if unfit:
@@ -622,7 +703,7 @@ class Executor:
 
     def _unfit(self, live: Live, definition: Definition, *, other_undo: bool) -> str:
         """Return why a run cannot go on with a definition; empty if it can."""
-        events, begin = runs.history(self._port.reader, live.id), self._loader.start(definition)
+        events, begin = self._history(live), self._loader.start(definition)
         replay = Replay(live.id, begin, known=events)
         try:
             started = decode(events[0])

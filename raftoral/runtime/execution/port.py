@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects.queues import Place
     from raftoral.runtime.engine import Engine
+    from raftoral.runtime.sealing import Sealer
     from raftoral.runtime.services.permits import Permit
 
 
@@ -56,6 +57,10 @@ class Port(Protocol):
 
     def refusal(self, command: bytes) -> RaftoralError | None:
         """Return why a command cannot be proposed before an upgrade has ended; None if it can."""
+        ...
+
+    def sealer(self) -> Sealer:
+        """Return the codec of the cluster; `CodecFailed` if this node does not have it."""
         ...
 
     def ask_permit(
@@ -155,3 +160,7 @@ class GroupPort:
         """Return the newest code of the run's own version, and the index of group 0 that knew it."""
         zero = self._host.groups[MANAGEMENT]
         return catalog.find(zero.state, run.name, run.version), zero.store.applied
+
+    def sealer(self) -> Sealer:
+        """Return the codec of the cluster."""
+        return self._engine.services.routing.encryption.sealer()

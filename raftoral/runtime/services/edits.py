@@ -15,6 +15,7 @@ from raftoral.machines import management, runs
 from raftoral.registry import catalog
 from raftoral.registry.definition import changes
 from raftoral.replay.divergence import explain
+from raftoral.runtime.sealing import is_encrypted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -69,7 +70,10 @@ class Edits:
     async def compared(self, old: Definition, new: Definition) -> Edit:
         """Replay the live runs of a version on its new code."""
         edit = Edit(old, new, [], [])
-        for run_id, history in [*self._live(new)]:
+        for run_id, stored in [*self._live(new)]:
+            history = (
+                await self._routing.encryption.shown(stored) if is_encrypted(stored) else stored
+            )
             (edit.fit if self._repeats(new, run_id, history) else edit.unfit).append(run_id)
             await asyncio.sleep(0)  # The loop has heartbeats to send.
         return edit

@@ -11,10 +11,12 @@ from dataclasses import asdict, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+from raftoral.codec import may_be_sealed
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.ids import GroupId, RunId
 from raftoral.machines import runs
 from raftoral.replay.history import RunStarted, decode, without_secrets
+from raftoral.runtime.sealing import is_encrypted, with_events
 from raftoral.runtime.services.subscriptions import STEPS, Topic
 from raftoral.runtime.views import HistoryView
 
@@ -80,6 +82,12 @@ class Histories:
 
         ``generation`` None is the newest; `ResultExpired` if that one was removed after its time.
         """
+        view = await self._stored(run_id, local=local, generation=generation)
+        if not is_encrypted(view.events):
+            return view
+        return with_events(view, await self._routing.encryption.shown(view.events), view.events)
+
+    async def _stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
         if not self._routing.is_here(group):
@@ -142,8 +150,9 @@ class Histories:
             generation = cast("RunStarted", decode(events[0])).generation
 
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
-        view = await self.history(run_id, local=False, generation=generation)
+        view = await self._stored(run_id, local=False, generation=generation)
         head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
+        del head["stored"]  # Nodes of older releases do not know it.
         page = _cut(view.events[start:])
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
@@ -187,6 +196,8 @@ class Histories:
 
         found = await self._subscriptions.until(topic, more)
         assert found is not None, "there is no limit of time"
+        if any(map(may_be_sealed, found.events)):
+            found = found._replace(events=await self._routing.encryption.shown(found.events))
         return found._replace(events=[*map(without_secrets, found.events)])
 
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:

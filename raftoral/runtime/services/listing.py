@@ -8,6 +8,7 @@ behind the last run seen, over all groups.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from heapq import merge
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -68,6 +69,19 @@ class Listing:
         self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
     ) -> list[RunView]:
         """Return the newest runs of some groups that are here."""
+        encryption = self._routing.encryption
+        found = await self._stored(groups, wanted, limit, behind)
+        if wanted.cells and encryption.is_on:
+            sealed = replace(wanted, cells=encryption.searched(wanted.cells))
+            if sealed != wanted:
+                found += await self._stored(groups, sealed, limit, behind)
+                found = sorted(found, key=_place, reverse=True)[:limit]
+        return found
+
+    async def _stored(
+        self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
+    ) -> list[RunView]:
+        """Return those of them whose cells are stored as they are ``wanted``."""
         self._routing.check_here(groups)
         states = {group: self._routing.state(group) for group in groups}
         runs = merge(
@@ -81,7 +95,11 @@ class Listing:
         found: list[RunView] = []
         for seen, (group, run) in enumerate(runs, start=1):
             if wanted.fits(states[group], run):
-                found.append(self._lookup.view(group, run))
+                view = self._lookup.view(group, run)
+                if run.encrypted:
+                    view = await self._routing.encryption.view(view)
+                    self._routing.check_here(groups)
+                found.append(view)
                 if len(found) == limit:
                     break
             if seen % LIST_SLICE == 0:

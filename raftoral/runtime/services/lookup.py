@@ -12,10 +12,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import unpack
-from raftoral.errors import NoMajority, ResultExpired, UnknownRun
+from raftoral.errors import CodecFailed, NoMajority, ResultExpired, UnknownRun
 from raftoral.machines import mail, removed, runs, search
 from raftoral.machines.children import parent_of
 from raftoral.machines.owners import NOBODY_YET
+from raftoral.owner.core import WITHHELD
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import RunEnded, decode
 from raftoral.runtime.services.routing import refusal_of
@@ -55,6 +56,7 @@ class Lookup:
         self._subscriptions = subscriptions
         self._executors = executors
         routing.serve("run.show", self._serve_show)
+        routing.serve("run.plain", self.plain_input)
 
     async def show(self, run_id: str, *, local: bool = False, or_copy: bool = False) -> RunView:
         """Return the run as it stands; ``local`` as this member has applied it, if it is one.
@@ -74,13 +76,24 @@ class Lookup:
                     raise
                 run, unconfirmed = copy, True
             view = replace(self.view(group, run), unconfirmed=unconfirmed)
-            return view if local else replace(view, attempts=self._attempts(group, run))
+            view = view if local else replace(view, attempts=self._attempts(group, run))
+            return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases take one argument.
         asked: list[Value] = [run_id, True] if or_copy else [run_id]
         return run_of(await self._routing.ask(group, "run.show", asked))
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
         return plain_run(await self.show(run_id, or_copy=or_copy))
+
+    async def plain_input(self, run_id: RunId) -> bytes:
+        """Return the digest of the input of a run that is not encrypted; empty for one that is."""
+        group = self._routing.group_of(run_id)
+        if not self._routing.is_here(group):
+            return cast("bytes", await self._routing.ask(group, "run.plain", [run_id]))
+        run = await self.find(group, run_id)
+        if not run.encrypted:
+            run = await self.find_latest(group, run_id)  # An encrypted one may have replaced it.
+        return b"" if run.encrypted else run.input_hash
 
     async def wait(self, run_id: str, timeout: float | None, *, or_parked: bool = False) -> RunView:
         """Return the run once it has ended, or as it stands after ``timeout`` seconds.
@@ -100,7 +113,10 @@ class Lookup:
             return view if view.ended or (parked and view.status == runs.PARKED) else None
 
         found = await self._subscriptions.until(Topic(group, chosen, STANDING), ended, timeout)
-        return found if found is not None else await self.show(run_id, or_copy=True)
+        view = found if found is not None else await self.show(run_id, or_copy=True)
+        if view.ended and view.reason:
+            raise CodecFailed(view.reason)  # Nobody may take "encrypted" for its result.
+        return view
 
     async def appeared(self, run_id: RunId, timeout: float) -> bool:
         """Return whether a requested run appears within so many seconds."""
@@ -168,7 +184,7 @@ class Lookup:
         return run
 
     def view(self, group: GroupId, run: runs.Run) -> RunView:
-        """Return a run of a group that is here as users see it."""
+        """Return a run of a group that is here as users see it, once `Encryption.view` has opened it."""
         result: Value = None
         error: ErrorView | None = None
         if not run.live:
@@ -195,7 +211,9 @@ class Lookup:
             ended_at=run.ended_at or None,
             result=result,
             error=error,
-            reason=run.reason or executor.problem(run.id),
+            reason=executor.problem(run.id) or run.reason
+            if run.reason in ("", WITHHELD)
+            else run.reason,
             waiting_for=executor.waiting_for(run.id),
             generation=run.generation,
             parent="" if parent is None else parent.id,

@@ -77,6 +77,8 @@ class Queries:
             await self._lookup.first_cells(group, run_id)
         definition = await self._definitions.of_run(run)
         cells = self._cells(group, run_id)
+        if run.encrypted:
+            cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
         try:
             with self._watchdog:
                 answer = self._loader.answer(definition, name, cells)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import pack, unpack
@@ -15,6 +16,7 @@ from raftoral.convert import to_plain
 from raftoral.errors import (
     DefinitionRefused,
     InvalidInput,
+    ResultExpired,
     RunConflict,
     RunEnded,
     Unavailable,
@@ -33,6 +35,7 @@ from raftoral.machines.commands import (
     Resume,
     Signal,
     SkipStep,
+    StartRun,
     Terminate,
     Update,
 )
@@ -120,7 +123,7 @@ class Requests:
             conflict = self._starts.conflict(command, code)
             if conflict and await self._known(chosen) is None:
                 raise DefinitionRefused(conflict)
-            await self._say(chosen, command)
+            await self._start(command)
 
         try:
             await begin(version)
@@ -133,6 +136,38 @@ class Requests:
                     return chosen
             raise
         return chosen
+
+    async def _start(self, command: StartRun) -> None:
+        run_id, encryption = command.run_id, self._routing.encryption
+        if encryption.is_on:
+            sealed = replace(command, input=await encryption.seal(command.input))
+            try:
+                await self._say(run_id, sealed)
+                return
+            except RunConflict:
+                # A run from before the encryption is joined by the input that it has in the clear.
+                known = (
+                    await self._lookup.plain_input(run_id) if await self._is_kept(run_id) else b""
+                )
+                if known != sha256(command.input).digest():
+                    raise
+        await self._say(run_id, command)
+
+    async def _is_kept(self, run_id: RunId) -> bool:
+        try:
+            return await self._known(run_id) is not None
+        except ResultExpired:
+            return False
+
+    async def _stored(self, run_id: RunId, data: bytes, *, failure: bool = False) -> bytes:
+        """Return a packed value as that run stores it."""
+        encryption = self._routing.encryption
+        if not encryption.is_on:
+            return data
+        with suppress(UnknownRun, ResultExpired):  # Then the group refuses it, in its own words.
+            if await self._lookup.plain_input(run_id):
+                return data
+        return await encryption.seal(data, failure=failure)
 
     async def _known(self, run_id: RunId) -> RunView | None:
         try:
@@ -198,7 +233,7 @@ class Requests:
         data = await self._checked_payload(chosen, "update", name, payload)
         result = await self._say(chosen, Update(chosen, name, mark, data))
         if result[1] == "answered":
-            return _told(Answer(result[2], unpack(result[3])))
+            return _told(Answer(result[2], await self._routing.encryption.open(unpack(result[3]))))
         group = self._routing.group_of(chosen)
         answer = await self._subscriptions.until(
             Topic(group, chosen, STEPS), lambda: self._answer(group, chosen, mark), timeout
@@ -208,7 +243,7 @@ class Requests:
                 f"run {run_id} has not answered update {mark} within {timeout} s; "
                 "ask again with the same id"
             )
-        return _told(answer)
+        return _told(Answer(answer.ok, await self._routing.encryption.open(answer.value)))
 
     async def _checked_payload(self, run_id: RunId, noun: str, name: str, payload: object) -> bytes:
         """Return the packed payload of a signal or an update; `InvalidInput` if it does not fit.
@@ -227,7 +262,7 @@ class Requests:
             )
         except UnknownDefinition:
             checked = plain
-        return pack(checked, floats=True)
+        return await self._stored(run_id, pack(checked, floats=True))
 
     async def _check(
         self, group: GroupId, run_id: RunId, noun: str, name: str, payload: Value
@@ -268,12 +303,13 @@ class Requests:
     # -------------------------------------------------------------- callbacks
     async def complete_callback(self, token: str, value: object) -> None:
         """Complete a step of a run with its result."""
-        data = pack(to_plain(value), floats=True)
+        data = await self._stored(_run_of(token), pack(to_plain(value), floats=True))
         await self._say(_run_of(token), CompleteCallback(token, True, data))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
         """Complete a step of a run with a failure."""
         data = pack(failure_of(error), floats=True)
+        data = await self._stored(_run_of(token), data, failure=True)
         await self._say(_run_of(token), CompleteCallback(token, False, data))
 
     async def beat_callback(self, token: str) -> None:

@@ -10,12 +10,13 @@ repeats the history, unless it cuts or hashes a token itself.
 from __future__ import annotations
 
 import hashlib
-from dataclasses import astuple, fields
+from dataclasses import fields
 from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.convert import from_plain
 from raftoral.errors import CorruptionError, InvalidInput
+from raftoral.runtime.sealing import with_events
 from raftoral.runtime.views import HistoryView
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
 
 FORMAT: Final = 1
-NAMES: Final = tuple(field.name for field in fields(HistoryView))
+NAMES: Final = tuple(field.name for field in fields(HistoryView) if field.name != "stored")
 FIELDS_MIN: Final = 11
 """How many fields format 1 began with; files from before the first release have fewer."""
 
@@ -39,8 +40,10 @@ def exported(
 
 
 def write_rhx(view: HistoryView) -> bytes:
-    """Return the bytes of an export."""
-    return pack_record(["rhx", FORMAT, *astuple(view)])
+    """Return the bytes of an export. That of an encrypted run is encrypted."""
+    if view.stored:
+        view = with_events(view, view.stored, [])
+    return pack_record(["rhx", FORMAT, *(getattr(view, name) for name in NAMES)])
 
 
 def read_rhx(data: bytes) -> HistoryView:

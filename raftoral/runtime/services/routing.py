@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral import errors
 from raftoral.errors import (
@@ -26,6 +26,8 @@ from raftoral.errors import (
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, NodeId, RunId
 from raftoral.machines import management
 from raftoral.machines.placement import home_of, slot_of
+from raftoral.replay.history import sealed_in
+from raftoral.runtime.services.encryption import PRIVATE_CALLS, Encryption
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
@@ -56,6 +58,7 @@ class Routing:
         self._transport = transport
         self.timeout_s = timeout_s
         self._election_s = election_s
+        self.encryption = Encryption(self)
         self.check_room: Callable[[GroupId], None] = lambda _group: None
         """Raises `DiskFull` if a group takes no new work; `Conditions` sets it."""
 
@@ -246,6 +249,14 @@ class Routing:
         self, node: NodeId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
         """Ask one node."""
+        if method in PRIVATE_CALLS and self.encryption.is_on:
+            sealer = await self.encryption.agreed()
+            sealed: Any = await sealer.seal(body)
+            answer = await self._transport.call(node, method, sealed, self.timeout_s + extra_s)
+            outcome = await sealer.open(answer)
+            if outcome[0] != "ok":
+                raise refusal_of(outcome)
+            return cast("Value", outcome[1])
         return await self._transport.call(node, method, body, self.timeout_s + extra_s)
 
     def peers(self) -> Collection[NodeId]:
@@ -260,6 +271,8 @@ class Routing:
         """Answer the nodes that ask ``method`` with a list of arguments."""
 
         async def handle(_sender: NodeId, body: Value) -> Value:
+            if method in PRIVATE_CALLS and (self.encryption.is_on or sealed_in(body)):
+                return cast("Value", await self.encryption.answer(handler, body))
             if not isinstance(body, list):
                 raise UsageError("a request is a list of arguments")
             return await handler(*body)

@@ -7,6 +7,7 @@ the group fires schedules: `raftoral.runtime.background.firing`.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from heapq import merge
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.codec import pack, unpack
 from raftoral.convert import to_plain
 from raftoral.errors import (
+    CodecFailed,
     InvalidInput,
     LimitExceeded,
     ScheduleConflict,
@@ -31,6 +33,7 @@ from raftoral.machines.commands import (
     ResumeSchedule,
 )
 from raftoral.machines.schedules import Spec
+from raftoral.runtime.sealing import hidden
 from raftoral.runtime.services.calendars import Calendar
 from raftoral.runtime.services.routing import from_wire, to_wire
 from raftoral.runtime.views import ScheduleView, SpecView
@@ -82,7 +85,14 @@ class Schedules:
         known = schedules.find(self._routing.state(group), schedule)
         if known is None:
             raise UnknownSchedule(f"there is no schedule {schedule!r:.200}")
-        return _view(known)
+        return await self._opened(_view(known))
+
+    async def _opened(self, view: ScheduleView) -> ScheduleView:
+        try:
+            given = await self._routing.encryption.open(view.spec.input)
+        except CodecFailed:
+            given = hidden(view.spec.input)
+        return replace(view, spec=replace(view.spec, input=given))
 
     async def _serve_show(self, schedule: str) -> Value:
         return (await self.show(schedule)).plain()
@@ -90,7 +100,8 @@ class Schedules:
     async def all(self) -> list[ScheduleView]:
         """Return the schedules of all groups, by id."""
         found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
-        return sorted(chain.from_iterable(found), key=lambda view: view.id)
+        views = [await self._opened(view) for view in chain.from_iterable(found)]
+        return sorted(views, key=lambda view: view.id)
 
     async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
         if node == self._routing.node:
@@ -142,6 +153,9 @@ class Schedules:
 
     async def _stored(self, spec: SpecView) -> Spec:
         """Return what is stored of a schedule, checked as far as it can be today."""
+        encryption = self._routing.encryption
+        if encryption.is_on:
+            await encryption.agreed()
         definition = await self._starts.definitions.find(spec.name, spec.version or None)
         given = to_plain(spec.input)
         if not isinstance(given, (dict, list)):
@@ -150,10 +164,11 @@ class Schedules:
             )
         self._starts.loader.checked_input(definition, given)
         Calendar(spec.when, spec.zone)
+        data = pack(given, floats=True)
         return Spec(
             spec.name,
             spec.version,
-            pack(given, floats=True),
+            await encryption.seal(data) if encryption.is_on else data,
             spec.when,
             spec.zone,
             spec.overlap,

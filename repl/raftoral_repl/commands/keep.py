@@ -62,9 +62,12 @@ def _export(session: Session, rest: str) -> Output:
     run_id, events = (
         redacted(trace, set(re.split(r"[\s,]+", names))) if names else (trace.run_id, trace.history)
     )
-    _write(
-        file, write_rhx(exported(run_id, trace.code.definition, events, session.run.current.times))
-    )
+    view = exported(run_id, trace.code.definition, events, session.run.current.times)
+    if session.run.view.stored and not names:
+        if view.events != session.run.view.events:
+            raise UsageError("this run is encrypted, and its fork would not be; add --redact FIELD")
+        view = session.run.view
+    _write(file, write_rhx(view))
     yield f"{len(events):,} events written to {file}"
 
 

@@ -1,0 +1,141 @@
+"""What stands between an encrypted run and its group, on one node.
+
+A codec is asynchronous, and the owner of a run is not. So all that the owner will read is opened before
+it is asked, and what it settles is sealed afterwards, in order. Plain values are in memory only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from copy import deepcopy
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import Sealed
+from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
+from raftoral.replay.history import NOTES, chained, in_history, is_beside
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import Settle
+    from raftoral.machines.runs import Run
+    from raftoral.owner.core import Committed, Parked
+    from raftoral.runtime.execution.port import Port
+    from raftoral.runtime.sealing import Sealer
+
+log = logging.getLogger("raftoral.encryption")
+
+AGAIN_S: Final = 1.0
+"""How soon a codec that failed is asked again."""
+
+EVENTS_MAX: Final = 500
+"""How many events one settlement has, so that it still fits an entry when each of them has grown."""
+
+
+class Vault:
+    """The plain values of one run: `raftoral.owner.core.Opened`."""
+
+    def __init__(self, sealer: Sealer, port: Port, run: Run, opened: Callable[[], None]) -> None:
+        """``opened`` is called when it is time to ask `has` again."""
+        self.backlog: deque[Committed | Parked] = deque()
+        """What has happened, and waits until its events are opened."""
+        self.problem = ""
+        self._sealer = sealer
+        self._port = port
+        self._run = run
+        self._opened = opened
+        self._plain: dict[bytes | Sealed, Any] = {}
+        self._unsealed: deque[tuple[Settle, Callable[[Result | RaftoralError], None]]] = deque()
+        self._tips: dict[bytes, bytes] = {}
+        """The digest behind the last settlement: as the owner works it out, and as the group will."""
+        self._opening: asyncio.Task[None] | None = None
+        self._sealing: asyncio.Task[None] | None = None
+
+    @property
+    def busy(self) -> bool:
+        """Whether the run waits for the codec."""
+        return bool(self.backlog or self._opening or self._sealing)
+
+    def close(self) -> None:
+        """Stop what is under way."""
+        for task in filter(None, (self._opening, self._sealing)):
+            task.cancel()
+        self._opening = self._sealing = None
+        self._unsealed.clear()
+        self.backlog.clear()
+
+    # -------------------------------------------------------------- opening
+    def has(self, stored: Iterable[bytes | Sealed]) -> bool:
+        """Return whether these events and payloads are open; if not, begin to open them."""
+        if self._opening is None and (lacking := [one for one in stored if one not in self._plain]):
+            self._opening = asyncio.get_running_loop().create_task(self._open(lacking))
+        return self._opening is None
+
+    async def _open(self, lacking: list[bytes | Sealed]) -> None:
+        try:
+            for each in lacking:
+                if isinstance(each, Sealed):
+                    self._plain[each] = await self._sealer.open(each)
+                else:
+                    self._plain[each] = await self._sealer.open_event(each)
+            self.problem = ""
+        except RaftoralError as error:
+            await self._wait(error)
+        self._opening = None
+        self._opened()
+
+    async def _wait(self, error: RaftoralError) -> None:
+        if self.problem != str(error):
+            self.problem = str(error)
+            log.warning("run %s waits on this node: %s", self._run.id, error)
+        await asyncio.sleep(AGAIN_S)
+
+    def event(self, stored: bytes) -> bytes:
+        """Return an event that is open."""
+        plain: bytes = self._plain[stored]
+        return plain
+
+    def fed(self, events: Iterable[bytes]) -> None:
+        """Forget the events that are read only once: there is no bound to their number."""
+        for stored in filter(is_beside, events):
+            self._plain.pop(stored, None)
+
+    def payload(self, stored: Any) -> Any:
+        """Return a payload that is open, as a copy: a handler may change it."""
+        return deepcopy(self._plain[stored])
+
+    def call(self, plain: bytes) -> bytes:
+        """Return what the group knows a call by."""
+        return plain if plain in map(str.encode, NOTES) else self._sealer.bare(plain)
+
+    # -------------------------------------------------------------- sealing
+    def submit(self, settle: Settle, tell: Callable[[Result | RaftoralError], None]) -> None:
+        """Seal a settlement and propose it, behind those before."""
+        self._unsealed.append((settle, tell))
+        if self._sealing is None:
+            self._sealing = asyncio.get_running_loop().create_task(self._seal_all())
+
+    async def _seal_all(self) -> None:
+        while self._unsealed:
+            settle, tell = self._unsealed.popleft()
+            try:
+                sealed = await self._sealed(settle)
+            except CodecFailed as error:
+                await self._wait(error)
+                tell(ProposalDropped(str(error)))
+            except RaftoralError as error:
+                tell(error)
+            else:
+                self._port.submit(sealed.encode(), tell)
+        self._sealing = None
+
+    async def _sealed(self, settle: Settle) -> Settle:
+        events = [await self._sealer.seal_event(data, self._run.search) for data in settle.events]
+        chain = self._tips.get(settle.chain, settle.chain)
+        tip = chained(settle.chain, in_history(settle.events))
+        self._tips = {tip: chained(chain, in_history(events))}
+        return replace(settle, chain=chain, events=events)

@@ -1,0 +1,189 @@
+"""Puts values and events through a codec, and back.
+
+Owns which fields of which events are sealed. The rule it keeps: an event that is sealed and opened has
+the bytes that it had, so a replay knows nothing of codecs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from hashlib import sha256
+from hmac import compare_digest
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import DIGEST_BYTES, Sealed, may_be_sealed, pack, unpack_trusted
+from raftoral.errors import CodecFailed, UsageError
+from raftoral.machines.cutting import has_unknown
+from raftoral.replay import history
+from raftoral.replay.effects.sagas import UNKNOWN
+from raftoral.replay.history import SEALED_FAILURE, sealed_in
+from raftoral.security.keys import KeyRing
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from raftoral.runtime.views import HistoryView
+    from raftoral.security.keys import Codec
+
+ENCRYPTED: Final = "encrypted"
+"""What people see in place of a value that cannot be opened."""
+
+CODEC_S: Final = 30.0
+"""How long a codec may take for one value."""
+
+_FIELDS: Final = frozenset({"input", "value", "error", "details", "text", "answer"})
+"""The fields of events that hold what an application gave, beside ``call``."""
+
+
+class Sealer:
+    """A codec at work. Whatever goes wrong in it is a `CodecFailed`."""
+
+    def __init__(self, codec: Codec, plain_cells: Collection[str] = ()) -> None:
+        self._codec = codec
+        self.plain_cells = plain_cells
+        self.mark = self._digest(b"raftoral")
+        """The same on all nodes that have the same keys."""
+
+    def _digest(self, data: bytes) -> bytes:
+        digest = self._codec.digest(data)[:DIGEST_BYTES]
+        if len(digest) < DIGEST_BYTES:
+            raise CodecFailed(f"the digest of a codec needs {DIGEST_BYTES} bytes or more")
+        return digest
+
+    def bare(self, data: bytes) -> bytes:
+        """Return what `raftoral.codec.bare` makes of a packed value once it is sealed."""
+        return pack(Sealed(self._digest(data), b""))
+
+    async def seal(self, value: object) -> Sealed:
+        """Return a value as it is stored."""
+        data = pack(value, floats=True, bytes_max=sys.maxsize)
+        return Sealed(self._digest(data), await _through(self._codec.encode, data))
+
+    async def seal_failure(self, failure: Any) -> list[Any]:
+        """Return a failure as it is stored: its name stays readable, and what a retry goes by."""
+        details: dict[str, Any] = {SEALED_FAILURE: await self.seal(failure)}
+        if redo := history.parts_to_redo(failure):
+            details[history.PARTS_TO_REDO] = redo
+        if failure[2].get("outcome") == "unknown":
+            details["outcome"] = "unknown"
+        if has_unknown(failure):
+            details["steps"] = {"": [UNKNOWN]}
+        return [failure[0], ENCRYPTED, details]
+
+    async def open(self, value: object) -> Any:
+        """Return the plain form of a stored value or failure."""
+        sealed = sealed_in(value)
+        if sealed is None:
+            return value
+        data = await _through(self._codec.decode, sealed.data)
+        if not compare_digest(self._digest(data), sealed.digest):
+            raise CodecFailed("the codec has decoded another value than was stored")
+        return unpack_trusted(data)
+
+    async def seal_event(self, data: bytes, searched: Collection[str]) -> bytes:
+        """Return an event as it is stored; ``searched`` are the cells that its run is listed by."""
+        event = history.decode(data)
+        match event:
+            case history.CellSet(path) if path in searched and path in self.plain_cells:
+                return data
+            case _:
+                pass
+        fields, failure = event._asdict(), _failure_field(event)
+        for name, value in fields.items():
+            if name == "call":
+                fields[name] = pack(await self.seal(unpack_trusted(value)))
+            elif name in _FIELDS:
+                fields[name] = await (self.seal_failure if name == failure else self.seal)(value)
+        return history.encode(type(event)(**fields))
+
+    async def open_event(self, data: bytes) -> bytes:
+        """Return the plain form of a stored event."""
+        if not may_be_sealed(data):
+            return data
+        event = history.decode(data)
+        fields = event._asdict()
+        for name, value in fields.items():
+            if name == "call":
+                fields[name] = pack(await self.open(unpack_trusted(value)), floats=True)
+            else:
+                fields[name] = await self.open(value)
+        return history.encode(type(event)(**fields), floats=True)
+
+    async def shown(self, events: list[bytes]) -> list[bytes]:
+        """Return stored events as users get them."""
+        return [history.without_secrets(await self.open_event(data)) for data in events]
+
+
+def _failure_field(event: history.Event) -> str:
+    if isinstance(event, history.AttemptFailed):
+        return "error"
+    if getattr(event, "ok", True) and getattr(event, "status", "completed") == "completed":
+        return ""
+    return "answer" if isinstance(event, history.UpdateAnswered) else "value"
+
+
+async def _through(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+    await asyncio.sleep(0)  # A long history must not hold up heartbeats.
+    try:
+        async with asyncio.timeout(CODEC_S):
+            return bytes(await change(data))
+    except CodecFailed:
+        raise
+    except Exception as error:
+        # Not its message, which may quote the value.
+        raise CodecFailed(f"the codec raised {type(error).__name__}; try again") from None
+
+
+def hidden(value: Any) -> Any:
+    """Return a stored value or failure for those who have no key."""
+    if sealed_in(value) is None:
+        return value
+    return ENCRYPTED if isinstance(value, Sealed) else [value[0], ENCRYPTED, {}]
+
+
+def hidden_event(data: bytes) -> bytes:
+    """Return a stored event for those who have no key."""
+    event = history.decode(data)
+    if not any(map(sealed_in, event)):
+        return data
+    fields = {name: hidden(value) for name, value in event._asdict().items()}
+    shaped = {"call": pack([ENCRYPTED, [], {}]), "input": [ENCRYPTED]}
+    fields |= {name: value for name, value in shaped.items() if name in fields}
+    return history.encode(type(event)(**fields))
+
+
+def is_encrypted(events: list[bytes]) -> bool:
+    """Return whether these are the stored events of an encrypted run."""
+    return any(
+        may_be_sealed(data) and any(map(sealed_in, history.decode(data))) for data in events[:1]
+    )
+
+
+def with_events(view: HistoryView, events: list[bytes], stored: list[bytes]) -> HistoryView:
+    """Return a history with another form of its events."""
+    return replace(view, events=events, sha256=sha256(b"".join(events)).hexdigest(), stored=stored)
+
+
+def readable(view: HistoryView, codec: Codec | None = None) -> HistoryView:
+    """Return a history with plain values: by ``codec``, or by the key file in ``RAFTORAL_ENCRYPTION``.
+
+    Raises `UsageError` if it is encrypted and cannot be opened.
+    """
+    stored = view.stored or view.events
+    if not is_encrypted(stored) or view.events[0] not in (stored[0], hidden_event(stored[0])):
+        return view
+    what = f"the values of run {view.run_id} are encrypted"
+    if codec is None:
+        if not (file := os.environ.get("RAFTORAL_ENCRYPTION")):
+            raise UsageError(f"{what}; set RAFTORAL_ENCRYPTION to the key file")
+        codec = KeyRing(file)
+    try:
+        with ThreadPoolExecutor(1) as thread:  # The caller may have a running loop.
+            events = thread.submit(asyncio.run, Sealer(codec).shown(stored)).result()
+    except CodecFailed as error:
+        raise UsageError(f"{what}: {error}") from None
+    return with_events(view, events, stored)
