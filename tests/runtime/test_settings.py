@@ -54,7 +54,8 @@ def test_an_argument_goes_before_the_environment_and_that_before_the_file(
     setting: Setting, tmp_path: Path
 ) -> None:
     """Each setting can stand in all three places; the value says where it is from."""
-    argument, variable, line, *meant = VALUES.get(setting.kind, TEXT)
+    kind = TEXTS if setting.kind.read is TEXTS.read else setting.kind
+    argument, variable, line, *meant = VALUES.get(kind, TEXT)
     file = tmp_path / "raftoral.toml"
     file.write_text(f"{setting.name} = {line}\n")
     given = {"config": str(file), setting.name: argument}

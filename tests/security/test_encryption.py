@@ -8,8 +8,10 @@ import re
 import shutil
 import socket
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import pytest
 from rocksdict import AccessType, Options, Rdict
@@ -17,7 +19,9 @@ from rocksdict import AccessType, Options, Rdict
 from raftoral import AsyncClient, Node, RunConflict, RunParked, UsageError, WorkflowFailed
 from raftoral.cli import main
 from raftoral.errors import CodecFailed
+from raftoral.groups.config import HostConfig
 from raftoral.replay.history import decode
+from raftoral.runtime import engine
 from raftoral.runtime.execution import executor, vault
 from raftoral.runtime.services.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
@@ -121,6 +125,11 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         history = await run.history()
         assert departure(history, app.everything) is None
         assert [data async for steps in run.follow() for data in steps.events] == history.events
+        kind = executor.Executor
+        with patch.object(kind, "replaced", autospec=True, side_effect=kind.replaced) as snapshot:
+            await node.remove_node(view.owner)
+            await _until(node, "all", lambda _view: snapshot.called)
+        assert (await run.history()).events == history.events
         backup = b"".join([piece async for piece in node.backup()])
         return {"export": write_rhx(history), "backup": backup}
 
@@ -161,6 +170,8 @@ def test_a_known_payload_is_found_nowhere_and_without_keys_everywhere(
 
     monkeypatch.setattr(socket.socket, "recv", tapped)
     monkeypatch.setattr(socket.socket, "recv_into", tapped_into)
+    short_logs = partial(HostConfig, log_entries_max=10, log_entries_margin=5)
+    monkeypatch.setattr(engine, "HostConfig", short_logs)
     caplog.set_level(logging.DEBUG, "raftoral")
     (tmp_path / "data").mkdir()
     places = asyncio.run(_story(tmp_path / "data", keys if encrypted else None))
