@@ -184,7 +184,7 @@ class _Spans:
         }  # fmt: skip
         status, events = trace.Status(), []
         if failure is not None:
-            error = as_error(failure)
+            error = as_error([failure[0], "encrypted", {}] if run.stored else failure)
             status = trace.Status(trace.StatusCode.ERROR, str(error))
             about = {
                 "exception.type": error.name,

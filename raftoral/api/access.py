@@ -143,7 +143,7 @@ def _without_values(answer: object) -> object:
                 answer, fields=kept, text=f"{answer.kind} {kept.get('path', '')}".strip(), bytes=""
             )
         case bodies.History():
-            return replace(answer, sha256="", events=_each(answer.events))
+            return replace(answer, sha256="", stored=[], events=_each(answer.events))
         case bodies.Runs():
             return replace(answer, runs=_each(answer.runs))
         case bodies.Schedules():

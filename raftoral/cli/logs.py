@@ -46,7 +46,9 @@ class _Json(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
             **{name: getattr(record, name, None) for name in FIELDS},
-            "traceback": self.formatException(record.exc_info) if record.exc_info else None,
+            "traceback": self.formatException(record.exc_info)
+            if record.exc_info
+            else record.exc_text,
         }
         return json.dumps(
             {name: value for name, value in found.items() if value is not None}, default=str

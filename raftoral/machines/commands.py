@@ -744,6 +744,14 @@ class CountRuns(Command):
     limit: int
 
 
+@command
+class UseCodec(Command):
+    """From now on new runs are encrypted, by the codec that has this ``mark``. Another one is refused."""
+
+    tag = "codec"
+    mark: bytes
+
+
 ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
     Signal, SetAside, Update, CompleteCallback, BeatCallback,
@@ -752,6 +760,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, CountRuns,
+    UseCodec,
 )  # fmt: skip
 
 decode: Final = Decoder(ALL).decode

@@ -61,6 +61,8 @@ class Where:
     def __init__(self, text: str) -> None:
         self.cells: set[str] = set()
         """The cells that it reads."""
+        self.ranged: set[str] = set()
+        """Those of them that it compares by order."""
         self.equal: dict[str, Any] = {}
         """What all wanted runs have, so that an index can find them."""
         if len(text) > LENGTH_MAX:
@@ -107,6 +109,8 @@ class Where:
             case ast.Member(base=ast.Name(_, "cells"), name=cell):
                 name, wanted = CELL + cell.text, _literal(right)
                 self.cells.add(cell.text)
+                if sign != "==":
+                    self.ranged.add(cell.text)
                 read: Callable[[RunView, int], object] = partial(_cell, cell.text)
             case ast.Name(_, name) if name in _FIELDS:
                 wanted, read = _typed(name, _literal(right)), _FIELDS[name][1]

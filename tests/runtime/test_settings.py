@@ -46,7 +46,6 @@ VALUES: dict[Any, tuple[Any, ...]] = {
     SECONDS: ("0.5", "4", "5", 0.5, 4.0, 5.0),
     SPAN: ("1d", "2d", '"3d"', "1d", "2d", "3d"),
 }
-VALUES[TEXTS._replace(metavar="URL")] = VALUES[TEXTS]
 TEXT = ("a", "b", '"c"', "a", "b", "c")
 
 
@@ -55,7 +54,8 @@ def test_an_argument_goes_before_the_environment_and_that_before_the_file(
     setting: Setting, tmp_path: Path
 ) -> None:
     """Each setting can stand in all three places; the value says where it is from."""
-    argument, variable, line, *meant = VALUES.get(setting.kind, TEXT)
+    kind = TEXTS if setting.kind.read is TEXTS.read else setting.kind
+    argument, variable, line, *meant = VALUES.get(kind, TEXT)
     file = tmp_path / "raftoral.toml"
     file.write_text(f"{setting.name} = {line}\n")
     given = {"config": str(file), setting.name: argument}

@@ -143,7 +143,7 @@ class Journey(StackCluster):
             sent.append(message)
 
         self.say(engine.node, "api.app", f"receives {method} {path}")
-        await application(Calls(engine))(scope, receive, send)  # type: ignore[arg-type]
+        await application(Calls(engine), trust="all")(scope, receive, send)  # type: ignore[arg-type]
         answer = json.loads(sent[1]["body"])
         shown = {key: answer[key] for key in ("ok", "status", "result", "error") if answer.get(key)}
         self.say(engine.node, "api.app", f"answers {method} {path}: {shown}")

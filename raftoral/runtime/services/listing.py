@@ -14,7 +14,7 @@ from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import pack
-from raftoral.errors import UsageError
+from raftoral.errors import InvalidInput, UsageError
 from raftoral.formats import OLDEST
 from raftoral.ids import Millis, RunId
 from raftoral.machines import listing, management
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.machines.runs import Run
+    from raftoral.runtime.filters import Where
     from raftoral.runtime.services.lookup import Lookup
     from raftoral.runtime.services.routing import Routing
     from raftoral.values import Value
@@ -75,8 +76,35 @@ class Listing:
         self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
     ) -> list[RunView]:
         """Return the newest runs of some groups that are here."""
+        encryption = self._routing.encryption
+        wanted, where = _narrowed(wanted)
+        if (
+            where
+            and where.ranged
+            and encryption.is_on
+            and (hidden := where.ranged - {*encryption.sealer().plain_cells})
+        ):
+            raise InvalidInput(
+                f"cell {min(hidden)} is encrypted: compare it with == or in, or name it in --plain-cells"
+            )
+        found = await self._stored(groups, wanted, where, limit, behind)
+        if wanted.cells and encryption.is_on:
+            sealed = replace(wanted, cells=encryption.searched(wanted.cells))
+            if sealed != wanted:
+                found += await self._stored(groups, sealed, where, limit, behind)
+                found = sorted(found, key=_place, reverse=True)[:limit]
+        return found
+
+    async def _stored(
+        self,
+        groups: list[GroupId],
+        wanted: Filter,
+        where: Where | None,
+        limit: int,
+        behind: Place | None,
+    ) -> list[RunView]:
+        """Return those of them whose cells are stored as they are ``wanted``."""
         self._routing.check_here(groups)
-        wanted, fits = _narrowed(wanted)
         now = self._now()
         states = {group: self._routing.state(group) for group in groups}
         runs = merge(
@@ -89,8 +117,15 @@ class Listing:
         )
         found: list[RunView] = []
         for seen, (group, run) in enumerate(runs, start=1):
-            if wanted.fits(states[group], run) and fits(view := self._lookup.view(group, run), now):
-                found.append(view)
+            if wanted.fits(states[group], run):
+                view = self._lookup.view(group, run)
+                if run.encrypted:
+                    view = await self._routing.encryption.view(
+                        view, needed=bool(where and where.cells)
+                    )
+                    self._routing.check_here(groups)
+                if where is None or where.fits(view, now):
+                    found.append(view)
                 if len(found) == limit:
                     break
             if seen % LIST_SLICE == 0:
@@ -155,10 +190,10 @@ def _plain(wanted: Filter) -> Value:
     }
 
 
-def _narrowed(wanted: Filter) -> tuple[Filter, Callable[[RunView, int], bool]]:
+def _narrowed(wanted: Filter) -> tuple[Filter, Where | None]:
     """Return a filter with what an index can find of its text, and the test of the whole text."""
     if not wanted.where:
-        return wanted, lambda _run, _now: True
+        return wanted, None
     from raftoral.runtime.filters import CELL, where_of  # Late: it loads the parser.
 
     where = where_of(wanted.where)
@@ -171,4 +206,4 @@ def _narrowed(wanted: Filter) -> tuple[Filter, Callable[[RunView, int], bool]]:
         for key, value in where.equal.items()
         if key.startswith(CELL)
     }
-    return replace(wanted, status=status, name=name, cells=cells | wanted.cells), where.fits
+    return replace(wanted, status=status, name=name, cells=cells | wanted.cells), where
