@@ -32,6 +32,8 @@ from raftoral.replay.history import (
     UpdateAnswered,
     decode,
 )
+from raftoral.runtime.sealing import is_encrypted, readable
+from raftoral.runtime.views import HistoryView
 from raftoral.testing import Takes, World
 from tests.runs.stories import CHILD, FLOWS, PARENT, Pace, Tree
 
@@ -39,19 +41,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftoral.kv import Reader
+    from raftoral.security.keys import Codec
     from tests.runs.bank import Bank
 
 STUCK, DIFFER, LEFT = "stuck", "differ", "left booked"
 
 
-def troubles(readers: Sequence[Reader], root: str, bank: Bank) -> list[str]:
+def troubles(
+    readers: Sequence[Reader], root: str, bank: Bank, codec: Codec | None = None
+) -> list[str]:
     """Return what is wrong with a run and its children, each line with the name of its law first.
 
     ``readers`` are the states of the groups that hold them.
     """
     found: list[str] = []
     kept: set[str] = set()
-    for run_id, events in _histories(readers, root):
+    for run_id, events in _histories(readers, root, codec):
         end = events[-1]
         if not isinstance(end, RunEnded):
             found.append(f"{STUCK}: {run_id} behind {end}")
@@ -68,12 +73,16 @@ def troubles(readers: Sequence[Reader], root: str, bank: Bank) -> list[str]:
     return found
 
 
-def _histories(readers: Sequence[Reader], root: str) -> Iterator[tuple[str, list[Event]]]:
+def _histories(
+    readers: Sequence[Reader], root: str, codec: Codec | None
+) -> Iterator[tuple[str, list[Event]]]:
     ids = [root]
     for run_id in map(RunId, ids):  # It grows meanwhile.
         for reader in readers:
             if runs.find(reader, run_id) is not None:  # A child that is given up may never begin.
-                events = [decode(data) for data in runs.history(reader, run_id)]
+                stored = HistoryView(run_id, "", 0, "", 0, runs.history(reader, run_id), [], "")
+                assert is_encrypted(stored.events) == (codec is not None)
+                events = [*map(decode, readable(stored, codec).events)]
                 ids += [event.id for event in events if isinstance(event, ChildRequested)]
                 yield run_id, events
 

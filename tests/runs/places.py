@@ -9,13 +9,16 @@ import asyncio
 import time
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral import Node
 from raftoral.errors import RunEnded
 from raftoral.machines import outbox, runs
 from raftoral.registry.app import Registry
+from raftoral.security.keys import KeyRing, create_ring
 from raftoral.testing import World
 from tests.bench.processes import free_port
 from tests.runs.bank import Bank
@@ -82,7 +85,14 @@ def on_node(stories: Sequence[Story], _seed: int) -> Found:
     return asyncio.run(_on_node(stories))
 
 
-async def _on_node(stories: Sequence[Story]) -> Found:
+def on_node_with_keys(stories: Sequence[Story], _seed: int) -> Found:
+    """The same with encryption."""
+    with TemporaryDirectory() as folder:
+        create_ring(file := Path(folder, "keys"))
+        return asyncio.run(_on_node(stories, KeyRing(file)))
+
+
+async def _on_node(stories: Sequence[Story], codec: KeyRing | None = None) -> Found:
     bank = Bank()
     registry = Registry(workflows=FLOWS.values(), activities=bank.activities(), lint=False)
 
@@ -97,10 +107,10 @@ async def _on_node(stories: Sequence[Story]) -> Found:
         busy = any(outbox.count(each) or any(runs.live_ids(each)) for each in readers)
         if busy and time.monotonic() < ends_at:
             return None
-        return {one.id: troubles(readers, one.id, bank) for one in stories}
+        return {one.id: troubles(readers, one.id, bank, codec) for one in stories}
 
     async with (
-        Node(registry, listen=f"127.0.0.1:{free_port()}") as node,
+        Node(registry, listen=f"127.0.0.1:{free_port()}", encryption=codec) as node,
         asyncio.TaskGroup() as all_,
     ):
         ends_at = time.monotonic() + ENDS_S
@@ -176,5 +186,6 @@ def on_cluster(stories: Sequence[Story], seed: int) -> Found:
 PLACES: Final[dict[str, Callable[[Sequence[Story], int], Found]]] = {
     "world": in_world,
     "node": on_node,
+    "encrypted": on_node_with_keys,
     "cluster": on_cluster,
 }

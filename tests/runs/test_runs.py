@@ -15,7 +15,10 @@ STORIES = [story(seed) for seed in range(20)]
 NODE = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
 
-@pytest.mark.parametrize("place", ["world", pytest.param("node", marks=NODE), "cluster"])
+@pytest.mark.parametrize(
+    "place",
+    ["world", pytest.param("node", marks=NODE), pytest.param("encrypted", marks=NODE), "cluster"],
+)
 def test_workflows_by_chance_keep_the_laws(place: str) -> None:
     """Each run ends, goes the same way in the test world, and leaves nothing booked that it lost."""
     assert PLACES[place](STORIES, 1) == {one.id: [] for one in STORIES}
