@@ -173,7 +173,7 @@ def _each(
         ]
         for kind, number in Counter(kinds).most_common():
             render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
-        print(f"{len(runs):,} runs to {verb}")
+        print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}")
         if dry_run or not runs or not (yes or typer.confirm("Go on?", abort=True, err=True)):
             return
         pool = ThreadPoolExecutor(AT_ONCE)

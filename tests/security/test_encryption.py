@@ -193,6 +193,29 @@ def test_a_known_payload_is_found_nowhere_and_without_keys_everywhere(
             assert [one for one in kinds if f"{SECRET}-{one}".encode() not in places[place]] == []
 
 
+@pytest.mark.parametrize("encrypted", [True, False])
+def test_each_member_says_what_a_new_run_waits_for(
+    encrypted: bool, keys: Path, tmp_path: Path
+) -> None:
+    """Also one that has not begun to follow it."""
+
+    async def story() -> None:
+        at = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+        nodes = [
+            _node(tmp_path / str(n), keys if encrypted else None, listen=each, join=at, expect=2)
+            for n, each in enumerate(at)
+        ]
+        async with AsyncExitStack() as stack:
+            await asyncio.gather(*map(stack.enter_async_context, nodes))
+            await nodes[0].start(app.waiting, "", id="new")
+            for node in nodes:
+                while (await node.show("new", local=True)).events < 2:  # noqa: ASYNC110 - it has no event
+                    await asyncio.sleep(0.005)
+                assert "go" in (await node.show("new")).waiting_for
+
+    asyncio.run(story())
+
+
 def test_without_its_keys_a_run_waits_and_nothing_plain_is_written(
     keys: Path, tmp_path: Path
 ) -> None:

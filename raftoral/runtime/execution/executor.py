@@ -247,6 +247,17 @@ class Executor:
         live = self.live.get(run_id)
         return [] if live is None else live.core.attempted()
 
+    async def decrypted(self, run_id: RunId) -> None:
+        """Wait until an encrypted run is replayed here, so that it can be shown; a fifth of a second at most."""
+        self.attempted(run_id)
+        for _ in range(40):
+            live = self.live.get(run_id)
+            if live is None or live.vault is None or self.problem(run_id):
+                return
+            if live.core.replay is not None and not live.vault.backlog:
+                return
+            await asyncio.sleep(0.005)
+
     def queue_of(self, wait: ComputeWait) -> str:
         """Return the queue in which a step waits that has never begun; empty if it waits in none."""
         place = self._loader.place_of(wait.effect)

@@ -75,8 +75,12 @@ class Lookup:
                 if copy is None:
                     raise
                 run, unconfirmed = copy, True
-            view = replace(self.view(group, run), unconfirmed=unconfirmed)
-            view = view if local else replace(view, attempts=self._attempts(group, run))
+            if run.encrypted and run.live and not local:
+                await self._executors[group].decrypted(chosen)
+                self._routing.check_here([group])
+            # First, because it replays a run that this member does not follow yet.
+            attempts = [] if local else self._attempts(group, run)
+            view = replace(self.view(group, run), unconfirmed=unconfirmed, attempts=attempts)
             return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases take one argument.
         asked: list[Value] = [run_id, True] if or_copy else [run_id]
@@ -212,7 +216,7 @@ class Lookup:
             result=result,
             error=error,
             reason=executor.problem(run.id) or run.reason
-            if run.reason in ("", WITHHELD)
+            if run.live and run.reason in ("", WITHHELD)
             else run.reason,
             waiting_for=executor.waiting_for(run.id),
             generation=run.generation,
