@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import logging
+from typing import TYPE_CHECKING
+
 import pytest
 
 from raftoral.runtime import joining
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -48,3 +54,14 @@ def _no_tokens(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     """Let the nodes that a test starts as processes trust it; `tests/security` has those that do not."""
     if request.node.get_closest_marker("processes"):
         monkeypatch.setenv("RAFTORAL_TRUST", "user")
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> Iterator[None]:
+    """Put the loggers back that a command sets up for its own process."""
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield
+    root.handlers[:] = handlers
+    root.setLevel(level)
+    logging.getLogger("raftoral").setLevel(logging.NOTSET)

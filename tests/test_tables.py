@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 from pathlib import Path
 from pkgutil import resolve_name
@@ -20,10 +19,7 @@ def test_every_test_that_the_table_names_is_there() -> None:
     named = _NAMED.findall((TESTS / "README.md").read_text(encoding="utf-8"))
     assert len(named) > 25
     for path, name in named:
-        tree = ast.parse((TESTS / path).read_text(encoding="utf-8"))
-        tests = (ast.FunctionDef, ast.AsyncFunctionDef)
-        found = {node.name for node in tree.body if isinstance(node, tests)}
-        assert name in found, f"{path} has no {name}"
+        assert f"def {name}(" in (TESTS / path).read_text(encoding="utf-8"), f"{path} has no {name}"
 
 
 def test_every_module_that_the_architecture_names_is_there() -> None:

@@ -173,7 +173,7 @@ class Spread(Cluster):
                 f"{network.address(number)}:7480",
                 (f"{network.address(number - 1)}:7400",) if number > 1 else (),
                 APP,
-                ("--insecure", "--name", f"n{number}", "--groups", "1"),
+                ("--insecure", "--trust", "all", "--name", f"n{number}", "--groups", "1"),
                 environment,
                 ("ip", "netns", "exec", network.name(number)),
             )

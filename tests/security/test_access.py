@@ -31,7 +31,6 @@ from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of
 from tests.bench.processes import free_port
-from tests.cli.conftest import _quiet  # noqa: F401
 from tests.security.test_cluster import Site, on, total, whole
 
 if TYPE_CHECKING:
