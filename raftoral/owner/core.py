@@ -78,12 +78,12 @@ PARTS_BYTES_MAX: Final = HISTORY_BYTES_MAX * 9 // 10
 """How far parts may fill a history: behind that the workflow can still go on, or begin anew."""
 
 RETRY_MS: Final = 50
+"""How soon a settlement that was not taken is worked out again."""
 
 UNAWARE_MS: Final = 900
 """An owner that was replaced may still begin an attempt so much later: it has not heard of that yet.
 
-It begins none once it has not heard from the group's leader for an election timeout, usually half a second."""
-"""How soon a settlement that was not taken is worked out again."""
+After a pause it begins none until it has applied an entry that is at most so much older than the end of the pause."""
 
 TRY_AGAIN: Final = frozenset(
     {

@@ -12,7 +12,7 @@ from raftoral import Node
 from raftoral.codec import pack
 from raftoral.ids import NodeId, RunId
 from raftoral.machines import mail, runs
-from raftoral.machines.commands import HandOver, Resume, Signal, Update
+from raftoral.machines.commands import HandOver, Resume, Signal, TakeOver, Update
 from raftoral.replay.context import current
 from raftoral.replay.effects import (
     Checkpoint,
@@ -96,6 +96,32 @@ async def test_an_attempt_that_a_snapshot_ends_counts() -> None:
         await made.until(lambda: len(begun) == 1)
         made.members[0].executor.replaced()
         await made.ended("r")
+        assert begun == [1, 2]
+
+
+@run
+async def test_a_replaced_owner_that_lags_begins_no_attempt_after_a_pause() -> None:
+    """A partition has just ended: it hears the leader again, but has not applied the takeover yet."""
+    begun: list[int] = []
+
+    @activity("charge")
+    async def charge() -> None:
+        begun.append(current().attempt)
+        if len(begun) == 1:
+            raise ConnectionError
+
+    @workflow("w", version=1)
+    def w() -> Flow[None]:
+        yield from Compute("payment", charge).retry(3, first="5s")
+
+    async with cluster(registry(w), registry(w)) as made:
+        made.start("r", w)
+        await asyncio.sleep(1)
+        found = runs.find(made.leader, RunId("r"))
+        assert found is not None
+        made.members[found.owner - 1].apply = lambda _batch: None
+        made.commit(TakeOver(found.owner, [NodeId(3 - found.owner)], 10).encode())
+        await asyncio.sleep(10)
         assert begun == [1, 2]
 
 

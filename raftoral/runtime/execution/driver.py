@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import unpack
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.ids import NOBODY, Epoch, Index, Millis, NodeId, Position, RunId, Version
+from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
 from raftoral.owner.core import (
     EVENT_FRAME_BYTES,
     RETRY_MS,
     SETTLE_BYTES_MAX,
+    UNAWARE_MS,
     WITHHELD,
     AttemptCut,
     AttemptEnded,
@@ -128,6 +130,7 @@ class Driver:
         self._alarms = alarms
         self._attempted = attempted
         self._settlements: list[tuple[Live, Settle, int]] = []
+        self._unaware: dict[RunId, None] = {}
         self.leaves = False
         """Whether this node is to leave or to stop, so that it begins no attempts."""
         self.closed = False
@@ -214,7 +217,7 @@ class Driver:
 
     def _begin(self, live: Live, wait: ComputeWait) -> None:
         path = wait.path
-        if not self._port.connected():
+        if not self._port.connected() or not self._is_aware(live, wait):
             live.core.step(AttemptHeld(path, begun=False))
             self._soon(live, path)
             return
@@ -231,6 +234,26 @@ class Driver:
             None if permit is None else permit.give_back,
             live.core.replay.started if live.core.replay else None,
         )
+
+    def _is_aware(self, live: Live, wait: ComputeWait) -> bool:
+        """Return whether this node would know of a takeover that does not count as a lost attempt of a step.
+
+        Hearing the leader is not enough: just after a partition the takeover is not applied here yet. In an idle
+        group an empty entry gives the proof.
+        """
+        if wait.not_before is None or runs.clock(self._port.reader) >= wait.not_before - UNAWARE_MS:
+            return True
+        is_first = not self._unaware
+        self._unaware[live.id] = None
+        if is_first:
+            self._port.submit(Many([]).encode(), self._caught_up)
+        return False
+
+    def _caught_up(self, answer: Result | RaftoralError) -> None:
+        held, self._unaware = self._unaware, {}
+        if not self.closed and not isinstance(answer, RaftoralError):
+            for run_id in held:
+                self._alarms.later(run_id, "", Millis(self._port.now() + 1))
 
     def end_what_rests(self, live: Live) -> None:
         """End the attempts that only wait behind parts which are kept back, since this node leaves or stops."""
