@@ -127,17 +127,23 @@ class Overlay:
             return stored
         if reverse:
             mine.reverse()
-        return self._merged(mine, stored, reverse=reverse)
+        return self._merged(mine, self.writes, stored, reverse=reverse)
 
+    @staticmethod
     def _merged(
-        self, mine: list[bytes], stored: Iterator[tuple[bytes, bytes]], *, reverse: bool
+        mine: list[bytes],
+        writes: dict[bytes, bytes | None],
+        stored: Iterator[tuple[bytes, bytes]],
+        *,
+        reverse: bool,
     ) -> Iterator[tuple[bytes, bytes]]:
+        """It keeps the ``writes``, because a long scan goes on after a `clear`."""
         position = 0
         for key, value in stored:
             while position < len(mine) and (
                 mine[position] > key if reverse else mine[position] < key
             ):
-                written = self.writes[mine[position]]
+                written = writes[mine[position]]
                 if written is not None:
                     yield mine[position], written
                 position += 1
@@ -145,7 +151,7 @@ class Overlay:
                 continue
             yield key, value
         for own in mine[position:]:
-            written = self.writes[own]
+            written = writes[own]
             if written is not None:
                 yield own, written
 

@@ -109,3 +109,14 @@ def test_the_end_of_a_prefix_is_the_next_key_that_lacks_it(
 ) -> None:
     """The end is the smallest key behind the prefix's; a prefix of 0xff alone has none."""
     assert prefix_end(prefix) == end
+
+
+def test_a_scan_goes_on_after_its_writes_were_handed_over() -> None:
+    """A list gives the loop its turn, and the loop writes to the disk."""
+    overlay = Overlay(MemoryKeyValue())
+    overlay.put(b"a", b"1")
+    overlay.put(b"b", b"2")
+    scan = overlay.scan(b"")
+    next(scan)
+    overlay.clear()
+    assert [*scan] == [(b"b", b"2")]
