@@ -10,10 +10,11 @@ TRACE  ?=
 NODES  ?=
 MINUTES ?= 20
 JOBS   ?= 2
+RUNS   ?= 100000
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-all check bench pythons corpora conformance sim mutants soak fuzz fuzz-api chaos scale endure netns rewrite golden clean install
+.PHONY: help demo demo-agent test test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak fuzz fuzz-api chaos scale endure netns rewrite golden clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -44,6 +45,17 @@ check: $(STAMP)  ## format, lint, types, imports
 	$(BIN)/ruff check --quiet .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
+
+browser: $(STAMP) ## the console in real Chromium on three nodes; screenshots go to build/screens. RUNS=100000 for its speed
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group browser
+	RUNS=$(RUNS) PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -q -s tests/console/browser.py
+
+docs: $(STAMP)   ## the documentation as a site, in build/site
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs
+	@$(BIN)/python -m tests.docs.site
+
+docs-check: $(STAMP) ## run the code blocks of README and docs/ (it needs the ports 7400 to 7483)
+	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.docs.check
 
 pythons: $(STAMP) ## the quick tests under every supported Python here, and a run that goes on under the next
 	@$(BIN)/python -m tests.pythons -n $(JOBS)

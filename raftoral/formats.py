@@ -38,6 +38,8 @@ NEEDS: Final = {
     "standing": 2,
     "enact": 2,
     "count": 2,
+    "owners": 2,
+    "by": 2,
     "addtoken": 2,
     "revoke": 2,
     "codec": 2,  # No value is sealed before this is committed.

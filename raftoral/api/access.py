@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import logging
+import re
 import ssl
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from raftoral import errors
 from raftoral.api import bodies
-from raftoral.runtime.views import ErrorView, RunView, ScheduleView
+from raftoral.runtime.views import (
+    AttentionView,
+    ClusterView,
+    DefinitionView,
+    ErrorView,
+    ReplayView,
+    RunView,
+    ScheduleView,
+    StopView,
+    WarningView,
+)
 from raftoral.security.names import node_of
 from raftoral.security.tls import serial_of
 from raftoral.security.tokens import SCOPES, digest_of, without_tokens
@@ -19,6 +30,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from raftoral.runtime.node import Node
+
+T = TypeVar("T")
 
 audit = logging.getLogger("raftoral.audit")
 
@@ -42,10 +55,11 @@ class Peer(NamedTuple):
 
 
 class Caller(NamedTuple):
-    """``name`` is for the audit log."""
+    """``name`` is for the audit log. A run remembers ``person``: the name of the token or certificate, if there is one."""
 
     name: str
     scopes: tuple[str, ...]
+    person: str = ""
 
     def require(self, scopes: str) -> None:
         """Raise `Forbidden` unless the caller has all of these."""
@@ -54,9 +68,17 @@ class Caller(NamedTuple):
                 f"this needs the scope {' and '.join(lacks)}; {self.name} has {', '.join(self.scopes)}"
             )
 
-    def sees(self, answer: object) -> object:
+    def may_filter(self, where: str) -> None:
+        """Raise `Forbidden` for a filter on cells without the scope values: who may not see them may not guess them."""
+        if where:
+            from raftoral.runtime.filters import where_of  # Late: it loads the parser.
+
+            if where_of(where).cells:
+                self.require("values")
+
+    def sees(self, answer: T) -> T:
         """Return an answer as this caller may see it."""
-        return answer if "values" in self.scopes else _without_values(answer)
+        return answer if "values" in self.scopes else cast("T", _without_values(answer))
 
     def hears(self, error: Exception) -> Exception:
         """Return an error as this caller may see it: some messages quote the values of a run."""
@@ -74,9 +96,13 @@ async def caller_of(node: Node, request: Request) -> Caller:
     """Return who sent a request: by its token, else by its certificate, else by its connection."""
     peer: Peer = request.scope.get("state", {}).get(PEER) or Peer()
     kind, _, token = request.headers.get("authorization", "").partition(" ")
-    if kind.lower() == "bearer":
+    if kind.lower() == "bearer" or (token := cookie(request)):
         found = await node.check_token(digest_of(token.strip()))
-        return Caller(f"token {found.id}{found.name and f' ({found.name})'}", tuple(found.scopes))
+        return Caller(
+            f"token {found.id}{found.name and f' ({found.name})'}",
+            tuple(found.scopes),
+            found.name or f"token {found.id}",
+        )
     if peer.certificate:
         await node.check_certificate(serial_of(peer.certificate))
         return _certified(peer.certificate)
@@ -86,6 +112,19 @@ async def caller_of(node: Node, request: Request) -> Caller:
         "this needs a token: `Authorization: Bearer TOKEN`, or RAFTORAL_TOKEN for commands and clients. Make one with "
         "`raftoral tokens create --scope all --node DATA_FOLDER` on the node's machine, or start it with `--trust user`"
     )
+
+
+def cookie_name(request: Request) -> str:
+    """Return the name of the console's cookie. It has the port, since browsers share cookies between ports."""
+    port = request.headers.get("host", "").rpartition(":")[2]
+    return f"raftoral{port if port.isascii() and port.isdecimal() else ''}"
+
+
+def cookie(request: Request) -> str:
+    """Return the token that a browser has signed in with, unless a page of another origin has made the request."""
+    is_own = request.headers.get("sec-fetch-site", "none") in ("same-origin", "none")
+    is_link = request.method == "GET" and request.headers.get("sec-fetch-mode") == "navigate"
+    return request.cookies.get(cookie_name(request), "") if is_own or is_link else ""
 
 
 def _certified(certificate: dict[str, Any]) -> Caller:
@@ -101,9 +140,8 @@ def _certified(certificate: dict[str, Any]) -> Caller:
         if is_node
         else tuple(value for kind, value in subject if kind == "organizationalUnitName")
     )
-    return Caller(
-        f"certificate {serial_of(certificate)} ({dict(subject).get('commonName')})", scopes
-    )
+    name = dict(subject).get("commonName", "")
+    return Caller(f"certificate {serial_of(certificate)} ({name})", scopes, name)
 
 
 def note(caller: Caller, request: Request, outcome: object) -> None:
@@ -128,11 +166,35 @@ def _without_values(answer: object) -> object:
                 waiting_for=answer.waiting_for.partition("(")[0].strip(),
                 attributes={},
                 set_aside=[],
+                standing=[replace(each, message="") for each in answer.standing],
                 attempts=[
                     replace(each, error=each.error.partition(":")[0], heartbeat=None)
                     for each in answer.attempts
                 ],
             )
+        case list():
+            return _each(answer)
+        case AttentionView():
+            return replace(answer, causes=[replace(each, message="") for each in answer.causes])
+        case ReplayView():
+            return replace(
+                answer,
+                stops=_each(answer.stops),
+                lanes=[replace(each, labels={}) for each in answer.lanes],
+                problem=answer.problem.partition(":")[0],
+            )
+        case StopView():
+            branches = [replace(each, values={}, changed=[]) for each in answer.branches]
+            return replace(answer, detail="", branches=branches)
+        case ClusterView():
+            return replace(answer, warnings=_each(answer.warnings))
+        case WarningView("run_stuck"):
+            return replace(answer, text=answer.text.partition(": ")[0])
+        case DefinitionView():
+            heads = re.findall(r"(?m)^(?:live|ended): .*?(?:not fit|: fits?$)", answer.check)
+            return replace(answer, check="\n".join(heads))
+        case bodies.Definitions():
+            return replace(answer, definitions=_each(answer.definitions))
         case bodies.HistoryEvent():
             kept = {
                 name: value

@@ -19,7 +19,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.routing import Route
 
-from raftoral.api import access, bodies, cluster, runs, schedules, tokens
+from raftoral.api import access, bodies, cluster, console, runs, schedules, tokens
 from raftoral.api.endpoints import Endpoint, Segments, check_query, optional_number
 from raftoral.api.failures import answer_for, refusal
 from raftoral.api.guard import Guard
@@ -66,6 +66,7 @@ def application(
         Route(e.path, partial(_answer, node, e), methods=[e.method])
         for e in (*ENDPOINTS, described)
     ]
+    routes += console.routes(node)
     allowed = ["authorization", "content-type", "last-event-id"]
     cors = Middleware(
         CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=allowed
@@ -129,8 +130,18 @@ async def _allowed(
     node: Node, request: Request, messages: AsyncIterator[Message]
 ) -> AsyncIterator[Message]:
     """Yield a stream as its caller may see it, and only as long as the token is valid."""
-    async for message in messages:
-        yield message._replace(body=(await access.caller_of(node, request)).sees(message.body))
+    coming = asyncio.ensure_future(anext(messages, None))
+    try:
+        while True:
+            await asyncio.wait({coming}, timeout=5)  # A silent stream costs work too.
+            caller = await access.caller_of(node, request)
+            if coming.done():
+                if (message := coming.result()) is None:
+                    return
+                yield message._replace(body=caller.sees(message.body))
+                coming = asyncio.ensure_future(anext(messages, None))
+    finally:
+        coming.cancel()
 
 
 async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
@@ -140,7 +151,7 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
         if isinstance(answer, AsyncIterator):
             wait_ms = optional_number(request, "wait_ms")
             seconds = None if wait_ms is None else wait_ms / 1000
-            stopping = request.app.state.stopping or _soon()
+            stopping = runs.stopping(request)
             return await streamed(
                 answer,
                 doing,
@@ -164,13 +175,6 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
         return Response(status_code=400)  # It reaches no client.
     except Exception as error:
         return answer_for(error, doing)
-
-
-def _soon() -> asyncio.Event:
-    """Return an event that is set after `runs.MOUNTED_SECONDS`."""
-    event = asyncio.Event()
-    asyncio.get_running_loop().call_later(runs.MOUNTED_SECONDS, event.set)
-    return event
 
 
 async def _openapi(node: Node, _request: Request) -> Response:

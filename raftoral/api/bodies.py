@@ -53,7 +53,7 @@ class DeployAllRequest:
     """Definitions (base64) to deploy, all or none.
 
     ``checked_against`` is empty, or has for each the meaning hash of the version that new runs took when it
-    was checked. ``by`` and ``note`` are kept. ``signature`` (hexadecimal) is needed where nodes have a
+    was checked. ``by``, ``note`` and what the ``checks`` found for each are kept. ``signature`` (hexadecimal) is needed where nodes have a
     ``deploy_key``.
     """
 
@@ -62,6 +62,7 @@ class DeployAllRequest:
     by: str = ""
     note: str = ""
     signature: str = ""
+    checks: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +151,7 @@ class RetryRequest:
 
     generation: int | None = None
     new_keys: bool = False
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +164,7 @@ class SkipRequest:
     step: str
     reason: str = ""
     request: str | None = None
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +176,7 @@ class ReasonRequest:
 
     reason: str = ""
     request: str | None = None
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +184,7 @@ class ResumeRequest:
     """You can safely send this again with the same ``request``: it takes effect once."""
 
     request: str | None = None
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +198,7 @@ class UpdateRequest:
     payload: Any = None
     id: str | None = None
     wait_ms: int = 25_000
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,6 +287,7 @@ class SignalRequest:
 
     payload: Any = None
     id: str | None = None
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from raftoral.api.endpoints import Endpoint, named, whole
 from raftoral.errors import CorruptionError, InvalidInput, Unavailable
 from raftoral.registry.definition import Definition
 from raftoral.replay.effects import Queue
-from raftoral.runtime.views import ClusterView
+from raftoral.runtime.views import ClusterView, WorkflowView
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -46,9 +46,10 @@ async def _deploy_all(node: Node, request: Request) -> object:
     found = await node.deploy_all(
         [*map(_stored, body.definitions)],
         checked_against=body.checked_against,
-        by=body.by,
+        by=request.state.caller.person or body.by,
         note=body.note,
         signature=_bytes(body.signature),
+        checks=body.checks,
     )
     return bodies.Definitions(found)
 
@@ -66,10 +67,17 @@ async def _missing(node: Node, request: Request) -> object:
     return bodies.Missing([{str(at): why for at, why in each.items()} for each in found])
 
 
-async def _definition(node: Node, request: Request) -> object:
+def _version(request: Request) -> tuple[str, int | None]:
     text = named(request, "version")
-    number = None if text == "newest" else whole("version", text)
-    found = await node.definition(named(request, "name"), number)
+    return named(request, "name"), None if text == "newest" else whole("version", text)
+
+
+async def _describe(node: Node, request: Request) -> object:
+    return await node.describe(*_version(request))
+
+
+async def _definition(node: Node, request: Request) -> object:
+    found = await node.definition(*_version(request))
     return bodies.StoredDefinition(
         found.name,
         found.version,
@@ -87,7 +95,7 @@ async def _set_version(node: Node, request: Request) -> object:
         version,
         body.state,
         percent=body.percent,
-        by=body.by,
+        by=request.state.caller.person or body.by,
         note=body.note,
     )
     return bodies.Accepted()
@@ -214,6 +222,14 @@ ENDPOINTS: Final = (
         "Show a version with its source; `newest` is the one that new runs take.",
         _definition,
         bodies.StoredDefinition,
+    ),
+    Endpoint(
+        "GET",
+        "/v1/definitions/{name}/{version}/description",
+        "read",
+        "Describe a version: its source, errors, JSON schemas and picture.",
+        _describe,
+        WorkflowView,
     ),
     Endpoint(
         "POST",

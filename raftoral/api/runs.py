@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from itertools import count
 from typing import TYPE_CHECKING, Final, get_args
@@ -21,7 +22,7 @@ from raftoral.convert import from_json
 from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.replay.history import decode
 from raftoral.replay.wording import describe
-from raftoral.runtime.views import Policy, RunView, Status
+from raftoral.runtime.views import AttentionView, Policy, ReplayView, RunView, Status
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -41,6 +42,12 @@ LIMIT_MAX: Final = 1_000
 
 STATUSES: Final = get_args(Status)
 POLICIES: Final = get_args(Policy)
+
+
+def _by(request: Request, said: str) -> str:
+    """Return who changes a run. A token or certificate cannot hide behind the name that its request has."""
+    own: str = request.state.caller.person
+    return f"{own} for {said}" if own and said else own or said
 
 
 # ------------------------------------------------------------------ starting
@@ -76,7 +83,7 @@ async def _fork(node: Node, request: Request) -> object:
 async def _retry(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.RetryRequest)
     generation = await node.retry(
-        named(request), generation=body.generation, new_keys=body.new_keys
+        named(request), generation=body.generation, new_keys=body.new_keys, by=_by(request, body.by)
     )
     return bodies.RetryResult(generation)
 
@@ -97,6 +104,15 @@ def longest_s(request: Request, wait_ms: int) -> float:
     """
     most = WAIT_MS_MAX if request.app.state.stopping else MOUNTED_SECONDS * 1000
     return min(wait_ms, most) / 1000
+
+
+def stopping(request: Request) -> asyncio.Event:
+    """Return the event that ends a stream: the server stops, or `MOUNTED_SECONDS` are over."""
+    event: asyncio.Event | None = request.app.state.stopping
+    if event is None:
+        event = asyncio.Event()
+        asyncio.get_running_loop().call_later(MOUNTED_SECONDS, event.set)
+    return event
 
 
 async def _list(node: Node, request: Request) -> object:
@@ -128,18 +144,28 @@ async def _list(node: Node, request: Request) -> object:
 
 
 def _where(request: Request) -> str:
-    """Return the filter of a request. Who may not see cells may not guess them either."""
-    if where := request.query_params.get("where", ""):
-        from raftoral.runtime.filters import where_of  # Late: it loads the parser.
-
-        if where_of(where).cells:
-            request.state.caller.require("values")
+    where = request.query_params.get("where", "")
+    request.state.caller.may_filter(where)
     return where
 
 
 async def _count(node: Node, request: Request) -> object:
     by = request.query_params.get("by", "").replace(",", " ").split()
     return bodies.Counts(await node.count(*by, where=_where(request)))
+
+
+async def _attention(node: Node, _request: Request) -> object:
+    return await node.attention()
+
+
+async def _changes(node: Node, request: Request) -> AsyncIterator[Message]:
+    async for runs in node.changes(where=_where(request), limit=number(request, "limit", 50)):
+        yield Message("runs", bodies.Runs(runs))
+
+
+async def _stops(node: Node, request: Request) -> object:
+    first, last = optional_number(request, "first"), optional_number(request, "last")
+    return await node.stops(named(request), first, last, whole=flag(request, "whole"))
 
 
 async def _query(node: Node, request: Request) -> object:
@@ -216,7 +242,9 @@ def _behind(last: str) -> tuple[int, int]:
 # ------------------------------------------------------------------ sending
 async def _signal(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.SignalRequest)
-    await node.signal(named(request), named(request, "name"), body.payload, id=body.id)
+    await node.signal(
+        named(request), named(request, "name"), body.payload, id=body.id, by=_by(request, body.by)
+    )
     return bodies.Accepted()
 
 
@@ -225,7 +253,12 @@ async def _update(node: Node, request: Request) -> object:
     seconds = longest_s(request, body.wait_ms)
     try:
         answer = await node.update(
-            named(request), named(request, "name"), body.payload, id=body.id, timeout=seconds
+            named(request),
+            named(request, "name"),
+            body.payload,
+            id=body.id,
+            timeout=seconds,
+            by=_by(request, body.by),
         )
     except TimeoutError:
         return bodies.UpdateResult(answered=False)
@@ -254,25 +287,37 @@ async def _beat(node: Node, request: Request) -> object:
 # ------------------------------------------------------------------ stopping
 async def _cancel(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.ReasonRequest)
-    await node.cancel(named(request), reason=body.reason, request=body.request)
+    await node.cancel(
+        named(request), reason=body.reason, request=body.request, by=_by(request, body.by)
+    )
     return bodies.Accepted()
 
 
 async def _terminate(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.ReasonRequest)
-    await node.terminate(named(request), reason=body.reason, request=body.request)
+    await node.terminate(
+        named(request), reason=body.reason, request=body.request, by=_by(request, body.by)
+    )
     return bodies.Accepted()
 
 
 async def _skip(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.SkipRequest)
-    await node.skip(named(request), body.step, reason=body.reason, request=body.request)
+    await node.skip(
+        named(request),
+        body.step,
+        reason=body.reason,
+        request=body.request,
+        by=_by(request, body.by),
+    )
     return bodies.Accepted()
 
 
 async def _pause(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.ReasonRequest)
-    await node.pause(named(request), reason=body.reason, request=body.request)
+    await node.pause(
+        named(request), reason=body.reason, request=body.request, by=_by(request, body.by)
+    )
     return bodies.Accepted()
 
 
@@ -284,7 +329,7 @@ async def _migrate(node: Node, request: Request) -> object:
 
 async def _resume(node: Node, request: Request) -> object:
     body = await bodies.read_body(request, bodies.ResumeRequest)
-    await node.resume(named(request), request=body.request)
+    await node.resume(named(request), request=body.request, by=_by(request, body.by))
     return bodies.Accepted()
 
 
@@ -323,10 +368,38 @@ ENDPOINTS: Final = (
         "GET",
         "/v1/counts",
         "read",
-        "Count runs by status, workflow (by=status,workflow) or step. where is a filter.",
+        "Count runs by status, workflow, version or step (by=status,workflow). where is a filter.",
         _count,
         bodies.Counts,
         query=(("by", str), ("where", str)),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/attention",
+        "read",
+        "List what needs a person, one row for each cause.",
+        _attention,
+        AttentionView,
+    ),
+    Endpoint(
+        "GET",
+        "/v1/changes",
+        "read",
+        "Stream the newest runs that fit a filter (event `runs`): now, and at most once a second if they change.",
+        _changes,
+        bodies.Runs,
+        query=(("where", str), ("limit", int), ("wait_ms", int)),
+        stream=True,
+    ),
+    Endpoint(
+        "GET",
+        "/v1/runs/{id}/stops",
+        "read",
+        "Replay a run: its places and values after the events first to last (from 1, at most 200; default: the "
+        "newest). whole=1 does not shorten the values of the first.",
+        _stops,
+        ReplayView,
+        query=(("first", int), ("last", int), ("whole", int)),
     ),
     Endpoint(
         "GET",

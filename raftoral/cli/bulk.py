@@ -39,13 +39,13 @@ AT_ONCE: Final = 8
 
 def count(
     by: Annotated[
-        str, typer.Option("--by", help="status, workflow, both, or step.")
+        str, typer.Option("--by", help="Any of workflow, version, and status or step.")
     ] = "workflow,status",
     where: Where = "",
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Count runs by status, workflow or step."""
+    """Count runs by status, workflow, version or step."""
     from raftoral.cli import render
 
     names = split([by])
@@ -56,7 +56,7 @@ def count(
     else:
         render.table(
             (*names, "runs"),
-            [(*(getattr(c, name) for name in names), f"{c.runs:,}") for c in found],
+            [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in found],
         )
 
 

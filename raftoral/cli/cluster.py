@@ -147,7 +147,17 @@ def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
     if every or len(complete) <= FEW:
         complete = []
     render.table(
-        ("group", "leader", "term", "applied", "members", "learners", "changes to", "live runs"),
+        (
+            "group",
+            "leader",
+            "term",
+            "applied",
+            "members",
+            "learners",
+            "changes to",
+            "live runs",
+            "behind",
+        ),
         [
             (
                 str(g.id),
@@ -158,6 +168,7 @@ def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
                 _numbers(g.learners),
                 _numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
                 str(g.live_runs) if g.term else "",
+                _numbers(g.behind) if every and any(g.behind) else "",
             )
             for g in views
             if g not in complete

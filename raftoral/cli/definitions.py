@@ -55,6 +55,15 @@ class Report:
     nodes: dict[int, str] = field(default_factory=dict)
     shapes: list[Shape] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
+    ended: list[Shape] = field(default_factory=list)
+
+    def kept(self) -> str:
+        """Return what the cluster keeps of the replays. A reason may quote values, so that of an encrypted run is not."""
+        return "\n".join(
+            f"{kind}: {(one._replace(misfit=['encrypted']) if one.encrypted and one.misfit else one).line()}"
+            for kind, found in (("live", self.shapes), ("ended", self.ended))
+            for one in found[:5]
+        )
 
 
 def deploy(
@@ -124,7 +133,7 @@ def deploy(
             against = ["" if now is None else now.meaning_hash for now in current]
             old = [each for each in candidates if each not in new]
             against += ["" for _ in old]
-            views = _deployed(http, [*new, *old], against, note, signature)
+            views = _deployed(http, [*new, *old], against, note, signature, reports)
             # An answer may have been lost, and the command came twice.
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
     if as_json:
@@ -145,6 +154,7 @@ def _deployed(
     against: Sequence[str],
     note: str,
     signature: bytes,
+    reports: Sequence[Report],
 ) -> Sequence[DefinitionView]:
     from raftoral.errors import DefinitionRefused, Unavailable
 
@@ -152,7 +162,12 @@ def _deployed(
     by = os.environ.get("USER", "")
     try:
         return http.deploy_all(
-            definitions, checked_against=against, by=by, note=note, signature=signature
+            definitions,
+            checked_against=against,
+            by=by,
+            note=note,
+            signature=signature,
+            checks=[each.kept() for each in reports],
         )
     except DefinitionRefused as error:
         tell(f"{error}; nothing is deployed")
@@ -202,7 +217,7 @@ def _checked(
     sample: bool,
 ) -> Report:
     """Compare a workflow with what is deployed, with the nodes and with the live runs."""
-    from raftoral.cli.fitting import live_histories, shapes
+    from raftoral.cli.fitting import ended_histories, live_histories, shapes
 
     definition, code = new
     report = Report(
@@ -223,6 +238,7 @@ def _checked(
         return report
     fits = shapes(live_histories(http, definition.name, sample=sample), code, other_undo=breaking)
     report.shapes.extend(fits)
+    report.ended.extend(shapes(ended_histories(http, definition.name), code, other_undo=True))
     if any(one.other_undo for one in fits):
         report.wrong.append(
             "live runs have steps that it would undo in another way; if the change is meant, add --breaking"
@@ -254,6 +270,7 @@ def _plain(report: Report) -> dict[str, object]:
     """Return a report as it is printed by ``--json``."""
     plain = {each.name: getattr(report, each.name) for each in fields(report)}
     plain["runs"] = [*map(describe, plain.pop("shapes"))]
+    plain["ended"] = [*map(describe, report.ended)]
     return plain
 
 
@@ -285,5 +302,8 @@ def _lines(report: Report) -> Iterator[str]:
                 yield f"             node {node}: {why}"
     for shape in report.shapes:
         yield f"  live runs  {shape.line()}"
+    if report.ended:
+        fit = sum(one.runs for one in report.ended if not one.misfit)
+        yield f"  ended runs {fit} of the last {sum(one.runs for one in report.ended)} would have fitted"
     for text in report.wrong:
         yield f"  REFUSED    {text}"

@@ -6,6 +6,7 @@ Only histories are read; nothing in the cluster changes.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from raftoral.testing.histories import Code
 
 LIVE: Final[tuple[Status, ...]] = ("running", "paused", "parked")
+ENDED: Final = 10
 PAGE: Final = 200
 SAID_ABOVE_S: Final = 5.0
 LONGEST_S: Final = 5.0
@@ -38,6 +40,7 @@ class Shape(NamedTuple):
     steps: int
     misfit: list[str]
     other_undo: bool = False
+    encrypted: bool = False
 
     def line(self) -> str:
         """Return what people read: which runs, and where the code leaves their history."""
@@ -93,6 +96,15 @@ def live_histories(
         tell(f"{len(runs):,} live runs of {name} were replayed in {took:.0f} s")
 
 
+def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]]:
+    """Yield the histories of the last runs of a workflow that have completed or failed, if the caller may read them."""
+    from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
+
+    for run in [*http.list("completed", name, ENDED), *http.list("failed", name, ENDED)]:
+        with suppress(CodecFailed, Forbidden, ResultExpired, UnknownRun):
+            yield http.history(run.id), 1
+
+
 def shapes(
     histories: Iterable[tuple[HistoryView, int]], code: Code, *, other_undo: bool = False
 ) -> list[Shape]:
@@ -115,7 +127,13 @@ def shapes(
             way = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
             key = history.version, way, not wrong, undo
             first = Shape(
-                history.version, history.run_id, 0, len(way), [undo] if undo else wrong, bool(undo)
+                history.version,
+                history.run_id,
+                0,
+                len(way),
+                [undo] if undo else wrong,
+                bool(undo),
+                bool(history.stored),
             )
             known = found.get(key, first)
             found[key] = known._replace(runs=known.runs + runs)

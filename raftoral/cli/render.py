@@ -148,6 +148,32 @@ def facts(lines: Sequence[tuple[str, str]]) -> None:
         print(f"{name.ljust(width)}  {told}")
 
 
+def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence[str]]]]]) -> None:
+    """Show one screen of titled tables after the other in the same place; in a pipe only the first."""
+    if not sys.stdout.isatty():
+        for title, columns, rows in next(iter(screens)):
+            line(title)
+            if rows:
+                table(columns, rows)
+        return
+    from rich.console import Group
+    from rich.live import Live
+    from rich.table import Column, Table
+    from rich.text import Text
+
+    with Live(screen=True, auto_refresh=False) as live:
+        for screen in screens:
+            parts: list[RenderableType] = []
+            for title, columns, rows in screen:
+                heads = [Column(name, no_wrap=True, max_width=24) for name in columns[:-1]]
+                heads += [Column(name, no_wrap=True, ratio=1) for name in columns[-1:]]
+                shown = Table(*heads, box=None, expand=True, header_style="dim")
+                for row in rows:
+                    shown.add_row(*(Text(visible(cell)) for cell in row))
+                parts += [Text(visible(title), "bold"), *([shown] if rows else []), ""]
+            live.update(Group(*parts), refresh=True)
+
+
 # ------------------------------------------------------------------ the demo
 class DemoScreen:
     """The demo as it goes on: a live picture on a terminal, a line now and then elsewhere."""

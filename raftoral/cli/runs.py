@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from pathlib import Path  # noqa: TC003 - typer reads the annotations
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -244,6 +245,7 @@ def show(
     with client(node) as http:
         view = http.show(run_id)
     from raftoral.cli import render
+    from raftoral.runtime.why import why
 
     if as_json:
         render.json(view)
@@ -252,6 +254,7 @@ def show(
         ("run", view.id),
         ("workflow", f"{view.name} version {view.version}"),
         ("status", _standing(view)),
+        ("why", str(why(view, time.time_ns() // 10**6))),
         *([("to go on", _ways_on(view.id))] if view.status == "parked" and view.owner else []),
         ("owner", f"node {view.owner}, epoch {view.epoch}, group {view.group}"),
         ("steps", f"{view.events} settled"),
@@ -264,6 +267,10 @@ def show(
         lines.append(("generation", str(view.generation)))
     if view.attributes:
         lines.append(("attributes", render.json_text(view.attributes)))
+    if len(view.owners) > 1:
+        owners = (f"node {o.node} from event {o.position}" for o in view.owners if o.node)
+        lines.append(("owners", ", ".join(owners)))
+    lines += [("action", f"{a.what} by {a.by}, {render.moment(a.at)}") for a in view.actions]
     lines += [("set aside", each) for each in view.set_aside]
     if view.ended_at is not None:
         took = (view.ended_at - view.started_at) / 1000

@@ -44,7 +44,18 @@ def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson =
         render.json(views)
         return
     render.table(
-        ("id", "workflow", "when", "zone", "next", "last", "fired", "left out", "current"),
+        (
+            "id",
+            "workflow",
+            "when",
+            "zone",
+            "next",
+            "last",
+            "fired",
+            "left out",
+            "current",
+            "last runs",
+        ),
         [
             (
                 view.id,
@@ -56,6 +67,7 @@ def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson =
                 str(view.fired),
                 str(view.left_out or ""),
                 view.current,
+                " ".join(each.status for each in view.recent),
             )
             for view in views
         ],

@@ -70,9 +70,17 @@ def versions(
 
 
 @app.command()
-def show(version: Version, node: Url = DEFAULT_URL) -> None:
-    """Print the source of a version."""
+def show(version: Version, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """Print the source of a version.
+
+    With --json also its errors, schemas and picture.
+    """
+    from raftoral.cli import render
+
     with client(node) as http:
+        if as_json:
+            render.json(http.describe(*_parsed(version)))
+            return
         print(http.definition(*_parsed(version)).source.rstrip())
 
 

@@ -21,20 +21,23 @@ from raftoral.convert import from_plain, to_json
 from raftoral.errors import Forbidden, UnknownSchedule
 from raftoral.replay.effects.base import as_span
 from raftoral.runtime.views import (
+    AttentionView,
     ClusterView,
     CountView,
     DefinitionView,
     HistoryView,
     NodeView,
     QueueView,
+    ReplayView,
     RunView,
     ScheduleView,
     TokenView,
+    WorkflowView,
 )
 from raftoral.values import format_span, span_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Sequence
 
     from raftoral.client.connection import Connection
     from raftoral.machines.listing import Filter
@@ -78,6 +81,7 @@ class Services:
         self.histories = Histories(http)
         self.listing = Listing(http)
         self.counts = Counts(http)
+        self.replays = Replays(http)
         self.queries = Queries(http)
         self.forking = Forking(http)
         self.schedules = Schedules(http)
@@ -121,27 +125,37 @@ class Requests(_Service):
             body |= {"queue": place.queue, "key": place.key, "priority": place.priority}
         return str((await self._http.send("POST", "/v1/runs", body))["id"])
 
-    async def cancel(self, run_id: str, reason: str, request: str | None = None) -> None:
-        await self._change(run_id, "cancel", request, reason=reason)
+    async def cancel(
+        self, run_id: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
+        await self._change(run_id, "cancel", request, reason=reason, **_by(by))
 
-    async def terminate(self, run_id: str, reason: str, request: str | None = None) -> None:
-        await self._change(run_id, "terminate", request, reason=reason)
+    async def terminate(
+        self, run_id: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
+        await self._change(run_id, "terminate", request, reason=reason, **_by(by))
 
-    async def skip(self, run_id: str, step: str, reason: str, request: str | None = None) -> None:
-        await self._change(run_id, "skip", request, step=step, reason=reason)
+    async def skip(
+        self, run_id: str, step: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
+        await self._change(run_id, "skip", request, step=step, reason=reason, **_by(by))
 
-    async def pause(self, run_id: str, reason: str, request: str | None = None) -> None:
-        await self._change(run_id, "pause", request, reason=reason)
+    async def pause(
+        self, run_id: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
+        await self._change(run_id, "pause", request, reason=reason, **_by(by))
 
-    async def resume(self, run_id: str, request: str | None = None) -> None:
-        await self._change(run_id, "resume", request)
+    async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
+        await self._change(run_id, "resume", request, **_by(by))
 
     async def _change(self, run_id: str, what: str, request: str | None, **fields: str) -> None:
         body = {**fields, "request": request or _new()}
         await self._http.send("POST", f"{_run(run_id)}/{what}", body)
 
-    async def signal(self, run_id: str, name: str, payload: object, signal_id: str | None) -> None:
-        body = {"payload": payload, "id": signal_id or _new()}
+    async def signal(
+        self, run_id: str, name: str, payload: object, signal_id: str | None, by: str = ""
+    ) -> None:
+        body = {"payload": payload, "id": signal_id or _new(), **_by(by)}
         await self._http.send("POST", f"{_run(run_id)}/signals/{segment(name)}", body)
 
     async def update(
@@ -151,13 +165,14 @@ class Requests(_Service):
         payload: object,
         update_id: str | None,
         timeout: float | None,
+        by: str = "",
     ) -> Any:
         mark = update_id or _new()
         path = f"{_run(run_id)}/updates/{segment(name)}"
         left = _Left(timeout)
         while True:
             wait_ms = left.ms()
-            body = {"payload": payload, "id": mark, "wait_ms": wait_ms}
+            body = {"payload": payload, "id": mark, "wait_ms": wait_ms, **_by(by)}
             answer = await self._http.send("POST", path, body, extra_s=wait_ms / 1000)
             if answer["answered"]:
                 return answer["value"]
@@ -240,11 +255,33 @@ class Listing(_Service):
         }
         return _views(await self._http.get("/v1/runs", query), "runs", RunView)
 
+    async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
+        query = {"where": where, "limit": limit}
+        async with aclosing(self._http.stream("/v1/changes", query)) as events:
+            async for event in events:
+                yield _views(event.body, "runs", RunView)
+
 
 class Counts(_Service):
     async def count(self, by: list[str], where: str) -> list[CountView]:
         query = {"by": ",".join(by), "where": where}
         return _views(await self._http.get("/v1/counts", query, extra_s=60), "counts", CountView)
+
+    async def attention(self) -> AttentionView:
+        return _view(await self._http.get("/v1/attention", extra_s=60), AttentionView)
+
+
+class Replays(_Service):
+    async def stops(
+        self, run_id: str, first: int | None, last: int | None, whole: bool
+    ) -> ReplayView:
+        query = {"first": first, "last": last, "whole": int(whole)}
+        answer = await self._http.get(f"{_run(run_id)}/stops", query, extra_s=60, exact=False)
+        return _view(answer, ReplayView)
+
+    async def describe(self, name: str, version: int | None) -> WorkflowView:
+        path = f"/v1/definitions/{segment(name)}/{version or 'newest'}/description"
+        return _view(await self._http.get(path, extra_s=60, exact=False), WorkflowView)
 
 
 class Queries(_Service):
@@ -255,10 +292,10 @@ class Queries(_Service):
 
 
 class Forking(_Service):
-    async def retry(self, run_id: str, generation: int | None, new_keys: bool) -> int:
+    async def retry(self, run_id: str, generation: int | None, new_keys: bool, by: str = "") -> int:
         if generation is None:
             generation = int((await self._http.get(_run(run_id)))["generation"])
-        body = {"generation": generation, "new_keys": new_keys}
+        body = {"generation": generation, "new_keys": new_keys, **_by(by)}
         return int((await self._http.send("POST", f"{_run(run_id)}/retry", body))["generation"])
 
     async def fork(
@@ -336,6 +373,7 @@ class Deploying(_Service):
         by: str,
         note: str,
         signature: bytes = b"",
+        checks: Sequence[str] = (),
     ) -> list[DefinitionView]:
         body = {
             "definitions": _encoded(definitions),
@@ -343,6 +381,7 @@ class Deploying(_Service):
             "by": by,
             "note": note,
             "signature": signature.hex(),
+            "checks": [*checks],
         }
         answer = await self._http.send("POST", "/v1/definitions/all", body)
         return _views(answer, "definitions", DefinitionView)
@@ -444,6 +483,11 @@ def _is_stuck(view: RunView) -> bool:
     from raftoral.machines.owners import NOBODY_YET
 
     return view.reason != NOBODY_YET
+
+
+def _by(name: str) -> dict[str, str]:
+    """Nodes of the release before refuse this field."""
+    return {"by": name} if name else {}
 
 
 def _new() -> str:

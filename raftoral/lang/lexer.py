@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from pygments import token as t
 from pygments.lexer import RegexLexer, include, words
+from pygments.lexers import get_lexer_by_name
 
 from raftoral.lang.words import (
     CLAUSES,
@@ -111,9 +112,11 @@ _MEANT: Final[tuple[tuple[Any, str, tuple[str, ...]], ...]] = (
 """What editors call the tokens, the first that fits; and how they mark them."""
 
 
-def pieces(text: str) -> Iterator[tuple[int, str, str, tuple[str, ...]]]:
+def pieces(text: str, *, python: bool = False) -> Iterator[tuple[int, str, str, tuple[str, ...]]]:
     """Yield what an editor paints: where, which text, as what, and how marked; no punctuation."""
-    for start, token, value in RwfLexer().get_tokens_unprocessed(text):
+    for start, token, value in (
+        get_lexer_by_name("python") if python else RwfLexer()
+    ).get_tokens_unprocessed(text):
         for one, kind, marks in _MEANT:
             if token in one:
                 yield start, value, kind, marks

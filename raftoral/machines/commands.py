@@ -692,6 +692,7 @@ class DeployAll(Command):
     checked_against: list[str]
     by: str
     note: str = ""
+    checks: list[str] = field(default_factory=list)
 
 
 @command
@@ -745,6 +746,22 @@ class CountRuns(Command):
 
 
 @command
+class KeepOwners(Command):
+    """From now on keep which nodes owned each run; see `raftoral.machines.trail`."""
+
+    tag = "owners"
+
+
+@command
+class By(Command):
+    """A command about one run, with the name of ``who`` asks for it."""
+
+    tag = "by"
+    who: str
+    command: bytes
+
+
+@command
 class UseCodec(Command):
     """From now on new runs are encrypted, by the codec that has this ``mark``. Another one is refused."""
 
@@ -760,6 +777,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, CountRuns,
+    KeepOwners, By,
     UseCodec,
 )  # fmt: skip
 
@@ -776,7 +794,7 @@ def needed_format(data: bytes) -> int:
     match command:
         case Many(many):
             found += map(needed_format, many)
-        case Delivered():
+        case Delivered() | By():
             found.append(needed_format(command.command))
         case Settle() | Adopt():
             for event in map(history.take, command.events):

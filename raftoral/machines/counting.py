@@ -1,36 +1,114 @@
-"""How many runs of each workflow have each status, without a scan.
+"""How many runs of each version have each status, and which of them stopped for the same cause, without a scan.
 
-A group begins to count when it is first asked (`CountRuns`), so data of older releases is counted too, and a cluster
-that never asks pays nothing. It goes through its runs in slices; those up to the *cursor* are counted.
+A group begins to count with `CountRuns`, so data of older releases is counted too. It goes through its runs in
+slices; those up to the *cursor* are counted.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import layout
+from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, decode
+from raftoral.replay.wording import step_name
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.runs import Run
 
-CURSOR: Final = layout.count_key("counted")
+CURSOR: Final = layout.count_key("cursor")
 ALL: Final = b"\xff"
 """The cursor when all runs are counted."""
-_PREFIX: Final = "of/"
+_TOTALS: Final = "total/"
+_CAUSES: Final = layout.count_key("cause/")
+_RUNS_OF_CAUSE: Final = layout.count_key("runs/")
+_CAUSE_OF_RUN: Final = layout.count_key("run/")
+
+EVENTS_SEARCHED: Final = 200
+"""How far before its end a history is searched for the step that failed."""
+
+
+class Cause(NamedTuple):
+    """What runs have in common that do not go on. ``detail`` is the name of an error, or a reason."""
+
+    kind: str
+    workflow: str
+    version: int
+    step: str
+    detail: str
 
 
 def add(txn: Transaction, run: Run, more: int) -> None:
     """Count a run that comes (1) or goes (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
-    if cursor is not None and layout.list_key(layout.EVERYTHING, run.started_at, run.id) <= cursor:
-        layout.add(txn, f"{_PREFIX}{run.status}/{run.name}", more)
+    if cursor is None or layout.list_key(layout.EVERYTHING, run.started_at, run.id) > cursor:
+        return
+    layout.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", more)
+    if run.status in ("failed", "parked", "paused"):
+        (_enter if more > 0 else _leave)(txn, run)
 
 
-def counts(reader: Reader) -> dict[tuple[str, str], int]:
-    """Return the number of runs for each status and workflow; complete once the cursor is `ALL`."""
-    prefix, found = layout.count_key(_PREFIX), {}
+def _enter(txn: Transaction, run: Run) -> None:
+    step, detail = "", run.reason[:200]
+    if not run.live:
+        detail, event = failure(txn, run)
+        step = "" if event is None else step_name(event)
+    cause = pack_record([run.status, run.name, run.version, step, detail])
+    since = run.ended_at or layout.number_of(txn.get(layout.CLOCK))
+    entry = cause + layout.u64(since)
+    txn.put(_CAUSE_OF_RUN + run.id.encode(), entry)
+    txn.put(_RUNS_OF_CAUSE + entry + run.id.encode(), b"")
+    txn.put(_CAUSES + cause, layout.u64(layout.number_of(txn.get(_CAUSES + cause)) + 1))
+
+
+def _leave(txn: Transaction, run: Run) -> None:
+    entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
+    assert entry is not None, "a run that is counted has its cause"
+    txn.delete(_CAUSE_OF_RUN + run.id.encode())
+    txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
+    key = _CAUSES + entry[:-8]
+    if left := layout.number_of(txn.get(key)) - 1:
+        txn.put(key, layout.u64(left))
+    else:
+        txn.delete(key)
+
+
+def failure(
+    reader: Reader, run: Run
+) -> tuple[str, ActivityEnded | ChildEnded | CallbackEnded | None]:
+    """Return the name of the error of a failed run, and the end of the step that had it first, if one had."""
+    stored = reader.scan(layout.history_prefix(run.id, run.generation), reverse=True)
+    events: Iterator[Any] = (decode(data[layout.STAMP_BYTES :]) for _, data in stored)
+    name = next(events).value[0]
+    for event in islice(events, EVENTS_SEARCHED):
+        has_failed = type(event) in (ActivityEnded, ChildEnded, CallbackEnded) and not event.ok
+        if has_failed and name in (event.value[0], "CompensationFailed"):
+            return name, event
+    return name, None
+
+
+def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
+    """Return the number of runs for each status, workflow and version; complete once the cursor is `ALL`."""
+    prefix, found = layout.count_key(_TOTALS), {}
     for key, data in reader.scan(prefix):
-        status, _, name = key[len(prefix) :].decode().partition("/")
-        found[status, name] = layout.number_of(data)
+        status, version, name = key[len(prefix) :].decode().split("/", 2)
+        found[status, name, int(version)] = layout.number_of(data)
     return found
+
+
+def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:
+    """Yield each cause with its number of runs; those of failed runs come first."""
+    for key, data in reader.scan(_CAUSES):
+        yield Cause(*unpack_record(key[len(_CAUSES) :])), layout.number_of(data)
+
+
+def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
+    """Yield since when each run has a cause, and its id, the oldest first."""
+    prefix = _RUNS_OF_CAUSE + pack_record([*cause])
+    for key, _ in reader.scan(prefix):
+        rest = key[len(prefix) :]
+        yield layout.number_of(rest[:8]), rest[8:].decode()

@@ -27,6 +27,7 @@ from raftoral.machines import (
     runs,
     schedules,
     settling,
+    trail,
 )
 from raftoral.machines.base import Unreadable
 from raftoral.machines.events import (
@@ -131,6 +132,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
     commands.HandOver: owners.hand_over,
     commands.Migrate: owners.migrate,
     commands.CountRuns: listing.count_more,
+    commands.KeepOwners: trail.keep_owners,
     commands.OwnSlots: owners.own_slots,
 }
 
@@ -147,6 +149,8 @@ def _apply(step: Step, data: bytes, depth: int) -> Result:
                 return ["ok", [_apply(step, each, depth=1) for each in many]]
             case commands.Delivered() if depth <= 1:
                 return _delivered(step, command)
+            case commands.By() if depth == 0:
+                return _by(step, command)
             case _:
                 return ["refused", "usage", f"an execution group knows no `{command.tag}` here"]
     except UsageError as error:
@@ -165,6 +169,17 @@ def _whole(step: Step, handler: Callable[[Step, Any], Result], command: Command)
     result = handler(playing, command)
     draft.pour(step.txn)
     step.events += playing.events
+    return result
+
+
+def _by(step: Step, command: commands.By) -> Result:
+    """Apply a request and note who sent it; one that is refused or repeated has no events, and is not noted."""
+    result = _apply(step, command.command, depth=2)
+    if result[0] == "ok" and step.events:
+        asked = commands.decode(command.command)
+        if run_id := getattr(asked, "run_id", ""):
+            what = f"{asked.tag} {getattr(asked, 'name', '')}".strip()
+            trail.note_action(step, run_id, command.who, what)
     return result
 
 

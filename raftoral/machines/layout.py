@@ -12,7 +12,7 @@ Of a run, under ``r/<id>/``: ``s`` its record, ``h/<generation><position>`` even
 the mailboxes of signals and updates, ``i/`` and ``j/`` the ids seen of each, ``f/`` how many each
 mailbox ever got, ``g`` what was answered to requests about it, ``x/<id>`` signals that were set aside,
 ``p/<path>`` what stands beside the history of a step that is being attempted, ``d/<path>`` what is known
-of steps that a retry has dropped, and behind a zero byte the parts of those.
+of steps that a retry has dropped, and behind a zero byte the parts of those; ``o`` its owners, ``b`` who changed it.
 
 Indexes of runs: ``a/`` live, ``o/<node>/`` by owner, ``p/`` parked, ``e/<due><generation>`` when which
 history is removed, ``l/<facet><started>`` lists.
@@ -51,6 +51,9 @@ REMOVED_IDS: Final = b"i/"
 FREE_IDS: Final = b"j/"
 BEGAN: Final = b"v/"
 LEFT_OVER: Final = b"u"
+
+STAMP_BYTES: Final = 6
+"""How many bytes stand before each stored event: when it was settled, on the group's clock."""
 
 
 def u64(number: int) -> bytes:

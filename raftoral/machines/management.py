@@ -672,7 +672,11 @@ def _deploy_all(
         raise UsageError("either all definitions were checked against what is deployed, or none")
     by_whom = catalog.Standing(at=now, by=command.by, note=command.note)
     added, refusal = catalog.add_all(
-        txn, [*map(_definition, command.definitions)], command.checked_against, by_whom
+        txn,
+        [*map(_definition, command.definitions)],
+        command.checked_against,
+        by_whom,
+        command.checks,
     )
     if refusal:
         return ["refused", "definition_refused", refusal], ()

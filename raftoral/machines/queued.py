@@ -8,7 +8,7 @@ no lease: however many owners the run has, it is one run.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import NOBODY
 from raftoral.machines import outbox, runs
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.machines.runs import Run
     from raftoral.machines.step import Step
+
+
+REASON: Final = "it waits in queue "
 
 
 def ask(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
@@ -34,7 +37,7 @@ def ask(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
 
 def reason_of(run: Run) -> str:
     """Return why a run is paused that waits in its queue."""
-    return f"it waits in queue {run.queue[1]}"
+    return f"{REASON}{run.queue[1]}"
 
 
 def waits(run: Run) -> bool:

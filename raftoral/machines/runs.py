@@ -6,14 +6,16 @@ of the keys are in `layout`.
 
 from __future__ import annotations
 
+from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, trimmed, unpack, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import counting, layout
+from raftoral.machines import counting, layout, trail
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
-from raftoral.machines.layout import MEMBERS, SLOT_MAP
+from raftoral.machines.layout import MEMBERS, SLOT_MAP, STAMP_BYTES
 from raftoral.replay.history import chained
 
 if TYPE_CHECKING:
@@ -30,9 +32,6 @@ __all__ = [
 
 RUN_ID_LENGTH_MAX: Final = 200
 CHILD_ID_LENGTH_MAX: Final = 1_000
-
-STAMP_BYTES: Final = 6
-"""How many bytes stand before each stored event: when it was settled, on the group's clock."""
 
 NEVER: Final = Millis(0)
 RUNNING, PAUSED, PARKED = "running", "paused", "parked"
@@ -203,18 +202,19 @@ def keep_generation(txn: Transaction, run: Run, ended_age: Millis) -> None:
     txn.put(_removable_key(run, ended_age), b"")
 
 
+_counted: Final = attrgetter("status", "name", "version", "started_at", "reason")
+
+
 def put(txn: Transaction, new: Run, old: Run | None) -> None:
     """Store ``new`` in place of ``old`` and keep the indexes and counts in step."""
     txn.put(layout.record_key(new.id), new.encode())
-    if old is None or (old.status, old.name, old.started_at) != (
-        new.status,
-        new.name,
-        new.started_at,
-    ):
-        counting.add(txn, new, 1)
+    if old is None or _counted(old) != _counted(new):
         if old is not None:
             counting.add(txn, old, -1)
+        counting.add(txn, new, 1)
     if old is not None:
+        if old.owner != new.owner or old.generation != new.generation:
+            trail.note_owner(txn, new, old)
         if (old.status, old.owner, old.held) == (new.status, new.owner, new.held):
             return
         if old.status != new.status:
@@ -281,6 +281,13 @@ def times(
     return [Millis(int.from_bytes(data[:STAMP_BYTES], "big")) for data in stored]
 
 
+def page(reader: Reader, run: Run, start: int, limit: int) -> tuple[list[bytes], list[int]]:
+    """Return up to ``limit`` events of a run from position ``start`` on, and when each was settled."""
+    stored = [*islice(_stored(reader, run.id, start, run.generation), limit)]
+    stamps = [layout.number_of(data[:STAMP_BYTES]) for data in stored]
+    return [data[STAMP_BYTES:] for data in stored], stamps
+
+
 def _stored(reader: Reader, run_id: RunId, start: int, generation: int | None) -> Iterator[bytes]:
     if generation is None:
         run = find(reader, run_id)
@@ -339,6 +346,16 @@ def oldest_mail(
 def oldest_update(reader: Reader, run_id: RunId, name: str) -> tuple[str, Value] | None:
     """Return id and payload of the oldest update of that name, or None."""
     return oldest_mail(reader, run_id, name, b"u")
+
+
+def last_ids(reader: Reader, beginning: str) -> Iterator[RunId]:
+    """Yield the ids with that beginning, in falling order and without those of children."""
+    prefix, start = layout.run_prefix(beginning)[:-1], b""
+    while found := next(reader.scan(prefix, start, reverse=True), None):
+        run_id, is_child, _ = found[0].split(b"/")[1].partition(b"\x01")
+        if not is_child:
+            yield RunId(run_id.decode())
+        start = b"r/" + run_id
 
 
 def live_ids(reader: Reader) -> Iterator[RunId]:

@@ -31,6 +31,7 @@ PREFIXES: Final = (b"d/", b"s/", b"r/")
 
 VERSION_MAX: Final = 2**31 - 1
 NOTE_LENGTH_MAX: Final = 1_000
+CHECK_LENGTH_MAX: Final = 2_000
 
 State: TypeAlias = Literal["draft", "active", "retiring", "removed"]
 STATES: Final[tuple[str, ...]] = get_args(State)
@@ -44,7 +45,8 @@ class Standing(NamedTuple):
     """What a version is now, since when (milliseconds since 1970), and who said so.
 
     ``percent`` of the new runs take it while it is active; the others take the active version before it.
-    ``meaning_hash`` is kept of a removed version, so that nothing else gets its number.
+    ``meaning_hash`` is kept of a removed version, so that nothing else gets its number. ``check`` is what
+    came of replaying runs on it before it was deployed.
     """
 
     state: State = ACTIVE
@@ -53,6 +55,7 @@ class Standing(NamedTuple):
     note: str = ""
     percent: int = 100
     meaning_hash: str = ""
+    check: str = ""
 
 
 def _key(name: str, version: int, kind: bytes = b"d") -> bytes:
@@ -178,6 +181,7 @@ def add_all(
     new: Sequence[Definition],
     checked_against: Sequence[str],
     begins: Standing,
+    checks: Sequence[str] = (),
 ) -> tuple[list[Definition], str]:
     """Deploy all of ``new`` or nothing; return what was added, and why it was refused.
 
@@ -197,13 +201,16 @@ def add_all(
                 f"{now or each.name} was deployed while this was checked; check {each} against it: repeat the "
                 "command"
             )
+    found = dict(zip(new, checks, strict=False))
     for each in missing:
-        add(txn, each, begins._replace(state=DRAFT) if each.kind == "python" else begins)
+        state = DRAFT if each.kind == "python" else begins.state
+        add(txn, each, begins._replace(state=state, check=found.get(each, "")[:CHECK_LENGTH_MAX]))
     return missing, ""
 
 
 def _put_standing(txn: Transaction, name: str, version: int, now: Standing) -> None:
     key = _key(name, version, b"s")
+    now = now._replace(check=now.check or standing(txn, name, version).check)
     if now == Standing():
         txn.delete(key)  # The first release writes none.
     else:

@@ -201,3 +201,12 @@ def changes(deployed: Definition, here: Definition) -> str:
     options = ("search", "raises", "retention", "id_retention")
     found += [f"`{name}`" for name in options if getattr(old, name) != getattr(new, name)]
     return " and ".join(found[:3])
+
+
+def declared_errors(definition: Definition) -> list[str]:
+    """Return the errors that a workflow lists under ``raises``."""
+    from raftoral.lang.evaluate.program import load
+
+    return [
+        *(load(definition.ir).unit if definition.kind == "rwf" else Interface.of(definition)).raises
+    ]

@@ -9,6 +9,7 @@ from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, Unknow
 from raftoral.lang import compile as language
 from raftoral.registry.definition import Definition, Interface, changes, python_definition
 from raftoral.registry.python import python_input, start_python
+from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.failures import failure_of
 
 if TYPE_CHECKING:
@@ -44,6 +45,10 @@ class Loader:
     def python_definitions(self) -> list[Definition]:
         """Return the definitions of the application's own Python workflows."""
         return [python_definition(workflow) for workflow in self._registry.workflows.values()]
+
+    def schemas(self, definition: Definition) -> Schemas:
+        """Return the JSON schemas of a workflow, as far as this application knows its types."""
+        return schemas_of(definition, self._registry)
 
     def own(self, name: str, version: int) -> Workflow[Any, Any] | None:
         """Return the application's own Python workflow of that name and version, if it has one."""

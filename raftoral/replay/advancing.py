@@ -381,7 +381,7 @@ class Advancing:
             raise due
 
     def _wait(self, branch: Branch, wait: Wait) -> None:
-        branch.blocked = wait
+        branch.blocked, branch.blocked_since = wait, self._ahead.heard
         self.waits[wait.path] = wait
         self.changed[wait.path] = None
         self._owners[wait.path] = branch

@@ -161,6 +161,11 @@ class Replay(Advancing):
         """Return ``file:line`` where the branch that waits at ``path`` stands; "" if unknown."""
         return self.where(self._owners.get(path))
 
+    def asked_at(self, path: str) -> tuple[int, Position]:
+        """Return the line at which a step is waited for (0 if unknown), and the event since which it is."""
+        line, branch = self.line_of(path).rpartition(":")[2], self._owners.get(path, self.root)
+        return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
+
     def compensations(self) -> dict[str, bytes]:
         """Return how each step would be taken back if the run was cancelled now, by path.
 

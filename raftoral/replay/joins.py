@@ -62,6 +62,7 @@ class Branch:
     cancelling: bool = False
     cancel_due: Cancelled | WorkflowFailed | None = None
     ended: bool = False
+    blocked_since: int = 0
     takes_back: TakeBack | None = None
     caller: Branch | None = None
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftoral.codec import unpack
+from raftoral.errors import CorruptionError
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     ActivityEnded,
@@ -132,3 +134,20 @@ def describe_call(call: bytes) -> str:
             return f"{activity}(<{size} bytes {digest[:8]}>)"
         case _:
             return "?"
+
+
+def last_key(path: str) -> str:
+    """Return the key of a step without its branch and its turn: ``book`` for ``legs[2]/book#1``."""
+    return path.rpartition("/")[2].partition("#")[0]
+
+
+def step_name(event: ActivityEnded | ChildEnded | CallbackEnded) -> str:
+    """Return the activity that has ended; for other steps, and in encrypted runs, the key. Never fails."""
+    if isinstance(event, ActivityEnded):
+        with suppress(CorruptionError):
+            match unpack(event.call):
+                case [str(activity), *_]:
+                    return activity
+                case _:
+                    pass
+    return last_key(event.path)

@@ -48,6 +48,7 @@ from raftoral.runtime.state import (
     groups_of_all,
     node_views,
     serve_groups,
+    serve_lag,
     waiting_for,
     warnings_now,
 )
@@ -307,6 +308,7 @@ class Engine:
         if self._sealer is not None:
             self.services.routing.encryption.use(self._sealer)
         self.services.routing.serve("group.show", partial(serve_groups, self))
+        self.services.routing.serve("group.lag", partial(serve_lag, self))
         self.host.on_peer_lost = self.services.peer_lost
         self.host.on_leadership = self._leads
         self.host.members_of = self._members_of

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.engine import Engine
     from raftoral.runtime.services.histories import Steps
     from raftoral.runtime.views import (
+        AttentionView,
         ClusterView,
         DefinitionView,
         HistoryView,
@@ -46,9 +47,11 @@ if TYPE_CHECKING:
         Overlap,
         Policy,
         QueueView,
+        ReplayView,
         RunView,
         ScheduleView,
         Status,
+        WorkflowView,
     )
 
 T = TypeVar("T")
@@ -245,7 +248,7 @@ class RunCalls(Asking):
         )
 
     async def signal(
-        self, run_id: str, signal: str, payload: Any = None, *, id: str | None = None
+        self, run_id: str, signal: str, payload: Any = None, *, id: str | None = None, by: str = ""
     ) -> None:
         """Send a signal to a run. You can send it again with the same ``id``: it arrives once.
 
@@ -256,7 +259,7 @@ class RunCalls(Asking):
             "signal",
             run_id,
             signal,
-            lambda engine: engine.services.requests.signal(run_id, signal, payload, id),
+            lambda engine: engine.services.requests.signal(run_id, signal, payload, id, by),
         )
 
     async def update(
@@ -267,6 +270,7 @@ class RunCalls(Asking):
         *,
         id: str | None = None,
         timeout: float | None = None,
+        by: str = "",
     ) -> Any:
         """Send an update to a run and return its answer. The run handles the same ``id`` once.
 
@@ -277,40 +281,51 @@ class RunCalls(Asking):
             "update",
             run_id,
             update,
-            lambda engine: engine.services.requests.update(run_id, update, payload, id, timeout),
+            lambda engine: engine.services.requests.update(
+                run_id, update, payload, id, timeout, by
+            ),
         )
 
-    async def cancel(self, id: str, *, reason: str = "", request: str | None = None) -> None:
+    async def cancel(
+        self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
+    ) -> None:
         """Cancel a run: `Cancelled` is raised at the step where it waits; it cleans up and ends.
 
         You can repeat `cancel`, `terminate`, `pause` and `resume` with the same ``request``: each
-        takes effect once. A run remembers the last 64 of these ids.
+        takes effect once. A run remembers the last 64 of these ids. ``by`` is who asks: `show` lists it
+        under ``actions``, for these calls and for `signal`, `update`, `skip` and `retry`.
         """
-        await self._ask(lambda engine: engine.services.requests.cancel(id, reason, request))
+        await self._ask(lambda engine: engine.services.requests.cancel(id, reason, request, by))
 
-    async def terminate(self, id: str, *, reason: str = "", request: str | None = None) -> None:
+    async def terminate(
+        self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
+    ) -> None:
         """End a run at once: its code does not clean up, and no compensations run."""
-        await self._ask(lambda engine: engine.services.requests.terminate(id, reason, request))
+        await self._ask(lambda engine: engine.services.requests.terminate(id, reason, request, by))
 
     async def skip(
-        self, id: str, step: str, *, reason: str = "", request: str | None = None
+        self, id: str, step: str, *, reason: str = "", request: str | None = None, by: str = ""
     ) -> None:
         """Let a compensation be that will never succeed; the run goes on as if it were done.
 
         ``step`` is its path, for example ``undo/payment``; `UsageError` for any other step, and for one
         that the run does not try any more.
         """
-        await self._ask(lambda engine: engine.services.requests.skip(id, step, reason, request))
+        await self._ask(lambda engine: engine.services.requests.skip(id, step, reason, request, by))
 
-    async def pause(self, id: str, *, reason: str = "", request: str | None = None) -> None:
+    async def pause(
+        self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
+    ) -> None:
         """Pause a run: it starts no new steps. Running steps finish, and timers continue."""
-        await self._ask(lambda engine: engine.services.requests.pause(id, reason, request))
+        await self._ask(lambda engine: engine.services.requests.pause(id, reason, request, by))
 
-    async def resume(self, id: str, *, request: str | None = None) -> None:
+    async def resume(self, id: str, *, request: str | None = None, by: str = "") -> None:
         """Resume a paused run."""
-        await self._ask(lambda engine: engine.services.requests.resume(id, request))
+        await self._ask(lambda engine: engine.services.requests.resume(id, request, by))
 
-    async def retry(self, id: str, *, generation: int | None = None, new_keys: bool = False) -> int:
+    async def retry(
+        self, id: str, *, generation: int | None = None, new_keys: bool = False, by: str = ""
+    ) -> int:
         """Retry a run that failed, was cancelled or was terminated, from the step that failed.
 
         Steps that were compensated are done again; the results of other completed steps stay. If a
@@ -322,7 +337,7 @@ class RunCalls(Asking):
         repeat the call, and the run is retried once.
         """
         return await self._ask(
-            lambda engine: engine.services.forking.retry(id, generation, new_keys)
+            lambda engine: engine.services.forking.retry(id, generation, new_keys, by)
         )
 
     async def fork(
@@ -393,12 +408,34 @@ class RunCalls(Asking):
         return self._each(lambda engine: engine.services.histories.follow(id, generation, position))
 
     async def count(self, *by: str, where: str = "") -> list[CountView]:
-        """Return numbers of runs, the largest first: by ``status``, ``workflow``, both or none; or by ``step``.
+        """Return numbers of runs, the largest first: by any of ``workflow``, ``version``, and ``status`` or ``step``.
 
-        By step it counts live runs, each at the oldest step that it waits for. Counts are kept up to date, so this reads
+        By step it counts live runs, each at one step that it waits for. Counts are kept up to date, so this reads
         no run, unless you give a filter as for `list`. They may be slightly old.
         """
         return await self._ask(lambda engine: engine.services.counts.count([*by], where))
+
+    async def attention(self) -> AttentionView:
+        """Return what needs a person, one row for each cause: runs that failed, are parked or paused, or wait for a signal.
+
+        An error that a workflow declares under ``raises`` is an outcome, and is not listed. It may be slightly old.
+        """
+        return await self._ask(lambda engine: engine.services.counts.attention())
+
+    def changes(self, *, where: str = "", limit: int = 50) -> AsyncIterator[list[RunView]]:
+        """Yield the newest runs that fit a filter of `list`: now, and at most once a second if they have changed."""
+        return self._each(lambda engine: engine.services.listing.changes(where, limit))
+
+    async def stops(
+        self, id: str, first: int | None = None, last: int | None = None, *, whole: bool = False
+    ) -> ReplayView:
+        """Replay a run, and return where it stood and with which values after the events ``first`` to ``last``.
+
+        They are counted from 1; the default is the newest alone, and `InvalidInput` is raised for more than 200. Values
+        have 200 characters; with ``whole`` those of the first stop have 20,000. Another process does the replay, and
+        imports the module of a Python workflow for it. No activity is called.
+        """
+        return await self._ask(lambda engine: engine.services.replays.stops(id, first, last, whole))
 
     # Last, because its name hides the type `list` from annotations behind it.
     async def list(
@@ -559,16 +596,20 @@ class ClusterCalls(Asking):
         by: str = "",
         note: str = "",
         signature: bytes = b"",
+        checks: Sequence[str] = (),
     ) -> list[DefinitionView]:
         """Deploy several workflows, all or none; `raftoral deploy` first checks them and their live runs.
 
         ``checked_against`` has for each the meaning hash of the version that new runs took then, empty if
         there was none; raises `DefinitionRefused` if another one was deployed since, or if the nodes have a
-        ``deploy_key`` and the ``signature`` is not for it. You can safely repeat the call.
+        ``deploy_key`` and the ``signature`` is not for it. ``checks`` has for each what the replay of runs has
+        found; `definitions` shows it. You can safely repeat the call.
         """
         new, seen = list(definitions), list(checked_against)
         return await self._ask(
-            lambda engine: engine.services.definitions.deploy_all(new, seen, by, note, signature)
+            lambda engine: engine.services.definitions.deploy_all(
+                new, seen, by, note, signature, [*checks]
+            )
         )
 
     async def definitions(self) -> list[DefinitionView]:
@@ -578,6 +619,10 @@ class ClusterCalls(Asking):
     async def definition(self, name: str, version: int | None = None) -> Definition:
         """Return a deployed version with its source; without a number the one that new runs take."""
         return await self._ask(lambda engine: engine.services.definitions.find(name, version))
+
+    async def describe(self, name: str, version: int | None = None) -> WorkflowView:
+        """Return a deployed version with its errors, JSON schemas and picture; `UnknownDefinition` if there is none."""
+        return await self._ask(lambda engine: engine.services.replays.describe(name, version))
 
     async def migrate(self, run_id: str, version: int, *, other_undo: bool = False) -> None:
         """Let a live run go on with another version of its workflow.

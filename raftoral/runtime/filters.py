@@ -19,6 +19,7 @@ from raftoral.lang.diagnostics import Diagnostics, Enough
 from raftoral.lang.parse import parse_expression
 from raftoral.lang.source import Source
 from raftoral.runtime.views import Status
+from raftoral.runtime.why import main_step
 from raftoral.values import Money, millis_since_epoch, span_of
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ _FIELDS: Final[dict[str, tuple[type, Callable[[RunView, int], object]]]] = {
     "version": (int, lambda run, _: run.version),
     "status": (str, lambda run, _: run.status),
     "error": (str, lambda run, _: run.error.name if run.error else None),
+    "step": (str, lambda run, _: main_step(run.standing).name if run.standing else ""),
     "parent": (str, lambda run, _: run.parent),
     "events": (int, lambda run, _: run.events),
     "started": (datetime, lambda run, _: run.started_at),
@@ -63,6 +65,7 @@ class Where:
         """The cells that it reads."""
         self.ranged: set[str] = set()
         """Those of them that it compares by order."""
+        self.reads_step = False
         self.equal: dict[str, Any] = {}
         """What all wanted runs have, so that an index can find them."""
         if len(text) > LENGTH_MAX:
@@ -114,6 +117,7 @@ class Where:
                 read: Callable[[RunView, int], object] = partial(_cell, cell.text)
             case ast.Name(_, name) if name in _FIELDS:
                 wanted, read = _typed(name, _literal(right)), _FIELDS[name][1]
+                self.reads_step |= name == "step"
             case _:
                 raise _wrong(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
         # An index knows bytes. Equal numbers may have other ones, and so has a time and its text.

@@ -101,9 +101,10 @@ async def _of_cluster(engine: Engine) -> list[Metric]:
     try:
         async with asyncio.timeout(ASK_S):
             rows = await services.counts.of_groups([gid for gid in led if gid != MANAGEMENT])
-            found.append(
-                _metric("runs status workflow", "Stored runs.", {(s, w): n for s, w, n in rows})
-            )
+            stored: Counter[tuple[str, str]] = Counter()
+            for status, workflow, _, number in rows:
+                stored[status, workflow] += number
+            found.append(_metric("runs status workflow", "Stored runs.", stored))
             queues = await services.queues.all() if MANAGEMENT in led else []
     except (RaftoralError, TimeoutError):
         is_complete = False

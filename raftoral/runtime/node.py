@@ -182,8 +182,8 @@ class Node(Calls):
             )
         if MAIN in sys.modules:
             raise UsageError(
-                "this script starts a node when it is imported. Its activities with `process=True` run in other "
-                'processes, which import it: put what starts the node behind `if __name__ == "__main__":`'
+                "this script starts a node when it is imported. Its activities with `process=True`, and the replays "
+                'of the console, run in other processes, which import it: put what starts the node behind `if __name__ == "__main__":`'
             )
         if self._process == os.getpid():
             raise UsageError("this node is already started")

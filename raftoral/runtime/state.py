@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from dataclasses import astuple, fields, replace
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -74,6 +75,16 @@ async def serve_groups(engine: Engine, groups: int | list[int]) -> Value:
         ]
         told.append([[*astuple(_group_view(engine, group, meant[group]))], owners])
     return told
+
+
+async def serve_lag(engine: Engine) -> Value:
+    """Return group, member and how many committed entries it lacks, for the groups that this node leads."""
+    led = [each.view() for each in engine.host.groups.values() if each.raw.is_leader]
+    return [
+        [view.group, node, max(0, view.commit - match)]
+        for view in led
+        for node, match in view.match.items()
+    ]
 
 
 def groups_here(engine: Engine) -> Groups:
@@ -240,7 +251,17 @@ def _here_only(engine: Engine) -> list[WarningView]:
 async def cluster_view(engine: Engine) -> ClusterView:
     """Return the cluster as a whole."""
     reader = engine.host.groups[MANAGEMENT].state
-    seen = _seen(engine, await groups_of_all(engine), await engine.services.versions.gaps())
+    groups, gaps, lags = await asyncio.gather(
+        groups_of_all(engine),
+        engine.services.versions.gaps(),
+        engine.services.routing.ask_all("group.lag", partial(serve_lag, engine), []),
+    )
+    behind = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
+    for view in groups.views:
+        places = [(view.id, node) for node in (*view.members, *view.learners)]
+        if all(each in behind for each in places):
+            view.behind.extend(behind[each] for each in places)
+    seen = _seen(engine, groups, gaps)
     return ClusterView(
         cluster=engine.cluster,
         node=engine.node,

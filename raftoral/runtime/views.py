@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
 if TYPE_CHECKING:
@@ -70,6 +70,46 @@ class AttemptView:
 
 
 @dataclass(frozen=True, slots=True)
+class StandingView:
+    """A step that a run waits for, or has failed by. Times are milliseconds since 1970; 0 is none or unknown.
+
+    ``kind`` is compute, signal, update, call, callback or sleep, and ``name`` the activity, signal, update or workflow.
+    ``line`` is that of the stored source, or of the Python file. At ``due`` the wait ends, or ``attempt`` begins, one ``of`` so many.
+    ``error`` and ``message`` are the last failure. Before its first attempt a step may wait in a ``queue``.
+    """
+
+    path: str
+    kind: str
+    name: str
+    line: int = 0
+    since: int = 0
+    due: int = 0
+    attempt: int = 0
+    of: int = 0
+    error: str = ""
+    message: str = ""
+    queue: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerView:
+    """A node owned a run from the event at ``position`` and the time ``at`` on; 0 is no node."""
+
+    position: int
+    node: int
+    at: int
+
+
+@dataclass(frozen=True, slots=True)
+class ActionView:
+    """Who changed a run, when, and by what: ``retry``, ``signal approved``."""
+
+    at: int
+    by: str
+    what: str
+
+
+@dataclass(frozen=True, slots=True)
 class RunView:
     """One run as its group knows it. Times are milliseconds since 1970 on the group's clock.
 
@@ -78,6 +118,10 @@ class RunView:
     signals that did not fit what the code waited for, and why. ``attempts`` are the steps that are being
     attempted, the first twenty of them; lists of runs leave them out. ``unconfirmed``: the run's group has
     no majority now, so this is the copy of one node, which may be old.
+
+    ``standing`` are the first twenty steps that it waits for, or the one that it failed by; a list may lack them for a
+    run that has just begun. Its error is ``declared`` if the workflow lists it under ``raises``. It is paused while it
+    waits in a ``queue``. Only `show` has ``owners`` and ``actions``, the last 32 of each.
     """
 
     id: str
@@ -100,11 +144,19 @@ class RunView:
     set_aside: list[str] = field(default_factory=list)
     attempts: list[AttemptView] = field(default_factory=list)
     unconfirmed: bool = False
+    standing: list[StandingView] = field(default_factory=list)
+    declared: bool = False
+    queue: str = ""
+    owners: list[OwnerView] = field(default_factory=list)
+    actions: list[ActionView] = field(default_factory=list)
 
     @property
     def ended(self) -> bool:
         """Return whether the run has ended."""
         return self.status in ("completed", "failed", "cancelled", "terminated")
+
+
+_LISTS: dict[str, type] = {"standing": StandingView, "owners": OwnerView, "actions": ActionView}
 
 
 def plain_run(view: RunView) -> Value:
@@ -114,8 +166,11 @@ def plain_run(view: RunView) -> Value:
     if view.error is not None:
         plain["error"] = {each.name: getattr(view.error, each.name) for each in fields(view.error)}
     plain["attempts"] = [each.plain() for each in view.attempts]
-    if not view.unconfirmed:
-        del plain["unconfirmed"]  # Nodes of older releases do not know it.
+    for name in _LISTS:
+        plain[name] = [*map(asdict, plain[name])]
+    for name in ("unconfirmed", "declared", "queue", *_LISTS):
+        if not plain[name]:
+            del plain[name]  # Nodes of older releases do not know it.
     return plain
 
 
@@ -125,6 +180,8 @@ def run_of(plain: Value) -> RunView:
     error = known["error"]
     known["error"] = None if error is None else ErrorView(**error)
     known["attempts"] = [AttemptView(**each) for each in known["attempts"]]
+    for name, kind in _LISTS.items():
+        known[name] = [kind(**each) for each in known.get(name, ())]
     return RunView(**known)
 
 
@@ -172,12 +229,21 @@ class QueueView:
 
 
 @dataclass(frozen=True, slots=True)
+class RecentView:
+    """A run of a schedule."""
+
+    id: str
+    status: str
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduleView:
     """One schedule as its group knows it. Times are milliseconds since 1970, 0 for none.
 
     ``current`` is the run that the next one has to wait for, ``waiting_at`` the time of the one that
     does. ``fired`` counts the runs that it began, ``left_out`` the times that have none, ``missed``
-    those that came while the group had no leader, and whose runs have yet to begin.
+    those that came while the group had no leader, and whose runs have yet to begin. The list of all schedules
+    has the seven ``recent`` runs of each, the newest last.
     """
 
     id: str
@@ -192,10 +258,12 @@ class ScheduleView:
     fired: int = 0
     left_out: int = 0
     missed: int = 0
+    recent: list[RecentView] = field(default_factory=list, compare=False)
 
     def plain(self) -> dict[str, Any]:
         """Return the fields as maps."""
         plain = {each.name: getattr(self, each.name) for each in fields(self)}
+        del plain["recent"]  # They are in other groups.
         return {**plain, "spec": self.spec.plain()}
 
 
@@ -230,7 +298,7 @@ class DefinitionView:
 
     New runs take the newest version whose ``state`` is ``active``, or ``percent`` of them do. One that is
     ``retiring`` takes none, and its runs go on. ``by`` said so ``at`` (milliseconds since 1970, 0 if that
-    is not known), with a ``note``.
+    is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed.
     """
 
     name: str
@@ -243,6 +311,7 @@ class DefinitionView:
     at: int = 0
     by: str = ""
     note: str = ""
+    check: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +357,8 @@ class GroupView:
 
     ``meant`` are the nodes that are to be its voters; while they differ from ``members``, it changes.
     ``difference`` says which members have another state than the others; empty if none is known.
-    From afar, what only members know is 0 if none of them answers.
+    From afar, what only members know is 0 if none of them answers. ``behind`` is how many committed entries
+    each of the members and then of the learners lacks, as the leader knows it; empty if it does not answer.
     """
 
     id: int
@@ -303,6 +373,7 @@ class GroupView:
     meant: list[int] = field(default_factory=list)
     parked_runs: int = 0
     difference: str = ""
+    behind: list[int] = field(default_factory=list)
 
 
 Severity: TypeAlias = Literal["error", "warning", "note"]
@@ -369,3 +440,122 @@ class CountView:
     status: str = ""
     workflow: str = ""
     step: str = ""
+    version: int = 0
+    line: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class CauseView:
+    """So many ``runs`` need a person for one cause, the first of them ``since`` then (milliseconds since 1970).
+
+    ``kind`` is failed, parked, failing (a step is at its fifth attempt or later), waits (for a signal) or paused.
+    ``where`` is a filter that finds them, with all other paused or parked runs of their version. ``message`` and
+    ``due`` are those of the first of the ``examples``.
+    """
+
+    kind: str
+    workflow: str
+    version: int
+    step: str
+    error: str
+    runs: int
+    examples: list[str]
+    since: int
+    where: str
+    message: str = ""
+    due: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class AttentionView:
+    """What needs a person, the most urgent first: up to 100 causes, and whether there are ``more``."""
+
+    causes: list[CauseView]
+    more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowView:
+    """A deployed version for people and forms.
+
+    ``source`` begins at ``first_line`` of ``file``. ``schemas`` has the JSON schemas of input, result, signals and
+    updates, and their components. ``picture`` is SVG without styles, and empty if the workflow cannot be drawn.
+    """
+
+    name: str
+    version: int
+    kind: str
+    source: str
+    file: str
+    first_line: int
+    raises: list[str]
+    schemas: dict[str, Any]
+    picture: str
+
+
+@dataclass(frozen=True, slots=True)
+class BranchView:
+    """Where the workflow or one of its branches stands: a ``place`` (``line:column``), and the step that it ``asks`` for.
+
+    ``values`` are its variables as texts; those of a branch only if the workflow itself has other ones.
+    """
+
+    name: str
+    place: str
+    asks: str
+    values: dict[str, str]
+    changed: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class StopView:
+    """A run after ``position`` events; the last of them came ``at`` that time.
+
+    ``mark`` is ``retry`` or ``failed`` if it was a failure. ``steps`` has for each place how often its step was done, how
+    often it failed, and how many attempts were repeated.
+    """
+
+    position: int
+    at: int
+    title: str
+    detail: str
+    mark: str
+    branches: list[BranchView]
+    steps: dict[str, list[int]]
+
+
+@dataclass(frozen=True, slots=True)
+class LaneView:
+    """All events of one step or checkpoint, from position ``first`` to ``last``.
+
+    ``columns`` has a letter for each event of the run, or for each of 200 parts of a longer one: ``.`` none, ``b`` begun,
+    ``o`` done, ``r`` to be repeated, ``x`` failed. ``labels`` are the first values of a checkpoint, by position.
+    """
+
+    name: str
+    kind: str
+    place: str
+    first: int
+    last: int
+    columns: str
+    summary: str
+    labels: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayView:
+    """Some ``stops`` of a run that has so many ``events``, and what is true of all of them.
+
+    ``reached`` says after how many events the code first came to each place; with ``!`` behind it, raised an error there.
+    ``failures`` are the first positions that have a mark. ``problem`` says why places and values are missing, if they are.
+    """
+
+    run: str
+    generation: int
+    events: int
+    workflow: WorkflowView
+    stops: list[StopView]
+    lanes: list[LaneView]
+    reached: dict[str, int]
+    failures: list[int]
+    problem: str = ""

@@ -13,6 +13,7 @@ from raftoral.machines import execution
 from raftoral.runtime.background.comparing import Comparing
 from raftoral.runtime.background.drafts import Drafts
 from raftoral.runtime.background.firing import Firing
+from raftoral.runtime.background.keeping import Keeping
 from raftoral.runtime.background.outbox import Outboxes
 from raftoral.runtime.background.reporting import Reporting
 from raftoral.runtime.background.tending import Tending
@@ -31,6 +32,7 @@ from raftoral.runtime.services.queries import Queries
 from raftoral.runtime.services.queues import Queues
 from raftoral.runtime.services.releases import Releases
 from raftoral.runtime.services.removal import Removal
+from raftoral.runtime.services.replays import Replays
 from raftoral.runtime.services.requests import Requests
 from raftoral.runtime.services.resets import Resets
 from raftoral.runtime.services.routing import Routing
@@ -79,11 +81,12 @@ class Services:
         self.definitions = Deploying(self.routing, edits, _verifier(config.deploy_key))
         self.lookup = Lookup(self.routing, self.subscriptions, executors)
         self.listing = Listing(self.routing, self.lookup, lambda: host.stamp_now(MANAGEMENT))
-        self.counts = Counts(self.routing, self.listing, executors)
+        self.counts = Counts(self.routing, self.lookup, self.listing, executors)
         self.versions = Versions(
             self.routing, self.listing, loader, self.lookup, self.definitions, executors
         )
         self.histories = Histories(self.routing, self.subscriptions, self.lookup, self.definitions)
+        self.replays = Replays(self.lookup, self.histories, self.definitions, loader)
         self.queries = Queries(self.routing, self.lookup, self.definitions, loader, watchdog)
         self.releases = Releases(self.routing, host)
         self.access = Access(self.routing, lambda: host.stamp_now(MANAGEMENT))
@@ -104,6 +107,7 @@ class Services:
         self._firing = Firing(self.routing, host.stamp_now)
         self._tending = Tending(self.routing, self.permits, host.stamp_now)
         self.reporting = Reporting(self.routing, self.histories, loader.interceptors)
+        self._keeping = Keeping(self.routing, host)
         self._drafts = Drafts(host, self.versions)
 
     # -------------------------------------------------------------- what happens
@@ -122,6 +126,7 @@ class Services:
         if group != MANAGEMENT:
             self._outboxes.leads(group, leads)
             self._firing.leads(group, leads)
+            self._keeping.leads(group, leads)
             self._tending.leads(group, leads)
 
     def replaced(self, group: GroupId) -> None:
@@ -148,6 +153,7 @@ class Services:
         self.comparing.tick()
         self.permits.tick()
         self._tending.tick()
+        self._keeping.tick()
         self._drafts.tick()
 
     def close(self) -> None:
@@ -159,6 +165,7 @@ class Services:
         self.comparing.close()
         self.permits.close()
         self._tending.close()
+        self.replays.close()
         self._drafts.close()
         self._firing.close()
         self._outboxes.close()

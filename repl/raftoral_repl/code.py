@@ -45,7 +45,7 @@ class Listener(Protocol):
     running: Frame | None
     """The branch that runs now; None while nothing is to be reported."""
 
-    def statement(self, frame: Frame, file: str, line: int, scope: Any) -> None:
+    def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
         """Note that a statement is about to run."""
         ...
 

@@ -107,11 +107,12 @@ class _Reporting(Notes):
             self._code.file,
             self._code.inspector.unit.spans[2 * number],
         )
+        column = self._code.inspector.unit.spans[2 * number + 1]
         guarded = self._guarded(run)
 
         def reported(frame: Any) -> Any:
             if listener.running is not None:
-                listener.statement(listener.running, file, line, frame)
+                listener.statement(listener.running, file, line, frame, column)
             return guarded(frame)
 
         return reported, accept and self._guarded(accept)

@@ -51,6 +51,7 @@ class Stop(NamedTuple):
     variables: Mapping[str, str]
     statement: int
     caller: int
+    column: int = 0
     error: str = ""
 
 
@@ -71,7 +72,10 @@ class _Enough(BaseException):
 class Trace:
     """The stops of a history on some code. Raises `CorruptionError` for bytes that hold no event."""
 
-    def __init__(self, code: Code, run_id: RunId, history: Sequence[bytes]) -> None:
+    def __init__(
+        self, code: Code, run_id: RunId, history: Sequence[bytes], brief: int = BRIEF
+    ) -> None:
+        self.brief = brief
         self.code, self.run_id, self.history = code, run_id, history
         self.events = [take(data) for data in history]
         self.stops: list[Stop] = []
@@ -81,6 +85,8 @@ class Trace:
         """Every step that was waited for, in their order, with the statement that asked for it."""
         self.asked_after: dict[str, int] = {}
         """After how many events each was asked for."""
+        self.over_after: dict[str, int] = {}
+        """After how many events each was no longer waited for."""
         self.diverges = False
         self.problem: list[str] = []
         """Why the code did not come to the end of the history."""
@@ -225,7 +231,7 @@ class _Recorder(Replay):
         around = branch.caller or (branch.join.parent if branch.join else None)
         return -1 if around is None else self._place(around)
 
-    def statement(self, frame: Frame, file: str, line: int, scope: Any) -> None:
+    def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
         stops, code = self._trace.stops, self._trace.code
         if len(stops) >= STOPS_MAX:
             raise _Enough
@@ -233,7 +239,7 @@ class _Recorder(Replay):
         for name, one in code.variables(scope).items():
             known = self._texts.get(name)
             if known is None or known[0] is not one.value or code.may_change(one.value):
-                text = code.text(one, BRIEF)
+                text = code.text(one, self._trace.brief)
                 known = self._texts[name] = (
                     one.value,
                     known[1] if known and known[1] == text else text,
@@ -243,7 +249,7 @@ class _Recorder(Replay):
         frame.last, caller = len(stops), frame.parent.last if frame.parent else -1
         self.stands_in(frame)
         stops.append(
-            Stop("statement", self.position, frame, file, line, shared, frame.last, caller)
+            Stop("statement", self.position, frame, file, line, shared, frame.last, caller, column)
         )
 
     def stands_in(self, frame: Frame) -> None:
@@ -302,6 +308,10 @@ class _Recorder(Replay):
         self._trace.asked_after[wait.path] = self.position
         super()._wait(branch, wait)
 
+    def _drop(self, path: str) -> None:
+        self._trace.over_after[path] = len(self._trace.event_stops)
+        super()._drop(path)
+
     def _stand_still(self, branch: Branch, error: BaseException) -> None:
         self.raised(error)
         super()._stand_still(branch, error)
@@ -324,7 +334,7 @@ class _Visitor(Replay):
         self.found: dict[int, Any] = {}
         self._stops, self._wanted, self._final, self._look = trace.stops, wanted, max(wanted), look
 
-    def statement(self, frame: Frame, file: str, line: int, scope: Any) -> None:
+    def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
         # Not simply the next one: a function with a cache ran only in the first replay.
         for at in range(self.at + 1, len(self._stops)):
             stop = self._stops[at]

@@ -120,9 +120,9 @@ class FakeNode(AnyType):
         if name.startswith("_"):
             raise AttributeError(name)
 
-        async def call(*args: Any, **kwargs: Any) -> Any:
+        async def call(*args: Any, by: str = "", **kwargs: Any) -> Any:
             self._check()
-            self.calls.append((name, args, kwargs))
+            self.calls.append((name, args, kwargs | ({"by": by} if by else {})))
             answer = ANSWERS.get(name)
             if isinstance(answer, BaseException):
                 raise answer
@@ -191,7 +191,7 @@ class FakeNode(AnyType):
         return self.runs[id]
 
     async def signal(
-        self, run_id: str, signal: str, payload: Any, *, id: str | None = None
+        self, run_id: str, signal: str, payload: Any, *, id: str | None = None, by: str = ""
     ) -> None:
         """Keep the signal."""
         await self.show(run_id)

@@ -1,4 +1,4 @@
-"""The life of two versions on a real node, as a transcript; README shows a part of it.
+"""The life of two versions on a real node, as a transcript; the guide shows a part of it.
 
 ``raftoral ...`` is the command line. ``file NAME`` writes a file, ``until RUN events=N`` waits for a run,
 ``version RUN...`` and ``result RUN...`` ask for runs.
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.transcript import Block
 
 STORY = Path(__file__).parent / "transcripts" / "versions.txt"
-README = Path(__file__).parents[2] / "README.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "versions.md"
 
 
 def test_the_story_of_two_versions(
@@ -66,8 +66,8 @@ def test_the_story_of_two_versions(
 
 
 def test_the_readme_shows_what_came_of_it() -> None:
-    """Each command about versions in README, with its output, stands in the transcript as well."""
-    shown = re.search(r"## Versions\n.*?```console\n(.*?)```", README.read_text(), re.DOTALL)
+    """Each command about versions in the guide, with its output, stands in the transcript as well."""
+    shown = re.search(r"```console\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     assert shown is not None
     story = STORY.read_text()
     for part in shown[1].split("$ ")[1:]:

@@ -77,6 +77,8 @@ EVERY: list[Command] = [
     commands.SetStanding("order", 2, "active", "ann", "slowly", 10),
     commands.Enact("order", 2),
     commands.CountRuns(2),
+    commands.KeepOwners(),
+    commands.By("ann", b"command"),
     commands.AddToken("ab" * 32, "ci", ["read"], 1_000),
     commands.Revoke("ab" * 6, False),
     commands.UseCodec(b"mark"),
@@ -114,7 +116,7 @@ def test_a_field_of_another_type_is_refused(command: Command) -> None:
     needed = [each for each in dataclass_fields(command) if each.default is MISSING]
     needed = [each for each in needed if each.default_factory is MISSING]
     with pytest.raises(UsageError):
-        commands.decode(pack_record([command.tag, *fields[: len(needed) - 1]]))
+        commands.decode(pack_record([command.tag, *fields][: len(needed)]))
     with pytest.raises(ReleaseTooOld):
         commands.decode(pack_record([command.tag, *fields, None]))
 

@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-README = Path(__file__).parents[2] / "README.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "debug.md"
 ITEMS = [{"sku": "lamp", "price": "49EUR"}]
 
 
 def test_a_run_of_a_cluster_is_debugged_and_followed_until_the_cluster_dies(
     tmp_path: Path, raftoral: Callable[..., str], rewrite: bool
 ) -> None:
-    """README's session is true and changes nothing; without the cluster a session goes on."""
+    """The guide's session is true and changes nothing; without the cluster a session goes on."""
     story = (
-        README.read_text().split("$ raftoral repl o-7719 --lines\n")[1].split("$ raftoral test")[0]
+        GUIDE.read_text().split("$ raftoral repl o-7719 --lines\n")[1].split("$ raftoral test")[0]
     )
     with (
         Cluster(tmp_path, app=tmp_path / "shop.py", arguments=("--groups", "2")) as cluster,
@@ -43,7 +43,7 @@ def test_a_run_of_a_cluster_is_debugged_and_followed_until_the_cluster_dies(
         typed = "\n".join(re.findall(r"^\S+:\d+> (.*)", story, re.MULTILINE))
         shown = raftoral(f"repl o-7719 --lines --node {client.url}", typed)
         if rewrite:
-            README.write_text(README.read_text().replace(story, story := shown))
+            GUIDE.write_text(GUIDE.read_text().replace(story, story := shown))
         assert shown == story
         assert "ok      a score is a share" in raftoral("test checkout.rwf")
         assert client.history("o-7719") == before

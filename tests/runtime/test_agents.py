@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 DONE: list[Any] = []
 FOUND = "['rain', {'wind': 1.5}, 'snow', 'no rating', 'no map']"
-README = Path(__file__).parents[2] / "README.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "agents.md"
 
 
 @dataclass
@@ -270,7 +270,7 @@ def test_a_prompt_can_hold_an_image() -> None:
 
 def test_the_agent_of_the_readme_is_durable() -> None:
     """It runs as it stands there, but for its model."""
-    texts = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
+    texts = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     (text,) = [one for one in texts if "Durable()" in one]
     names: dict[str, Any] = {}
     exec(text.replace('"openai:gpt-5"', '"test"'), names)

@@ -1016,6 +1016,10 @@ async def test_runs_that_wait_need_no_generator() -> None:
         owner = made.owner("r0").executor
         asleep = next(each for each in owner.asleep if made.find(each).owner == owner._node)
         assert owner.waiting_for(asleep) == "signal say (say#0)"
+        for run_id in ids:  # As a list by step does.
+            await owner.decrypted(run_id)
+            assert [each.name for each in owner.spots(run_id, wake=False)] == ["say"]
+        await made.until(lambda: len(owner.live) <= 5)
         for run_id in ids:
             made.signal(run_id, "say", "1", "hello")
         await made.ended(*ids)

@@ -1,4 +1,4 @@
-"""README's application, its service and its script of three equal commands run as they stand."""
+"""README's application, and the guides' service and script of three equal commands run as they stand."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ import pytest
 from raftoral.cli.demo_cluster import _is_free
 
 README = Path(__file__).parents[2] / "README.md"
+DOCS = README.with_name("docs")
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
@@ -59,7 +60,7 @@ def test_the_application_in_the_readme_runs_as_it_stands(tmp_path: Path) -> None
 @pytest.mark.long
 def test_three_equal_commands_are_one_cluster_after_every_start(tmp_path: Path) -> None:
     """Started together, one by one after a full stop, and elsewhere: three nodes, and all runs."""
-    (text,) = re.findall(r"```bash\n(.*?)```", README.read_text(), re.DOTALL)
+    (text,) = re.findall(r"```bash\n(.*?)```", (DOCS / "cluster.md").read_text(), re.DOTALL)
     old, new = free_hundreds(1, 2, 3, 81, 82, 83)
     for said, here in (("PORT=74", f"PORT={old}"), ("PORT=75", f"PORT={new}"), ("=60", "=2")):
         assert text.count(said) == 1
@@ -95,7 +96,9 @@ class Services:
     """README's service three times, each with two worker processes."""
 
     def __init__(self, folder: Path) -> None:
-        (text,) = re.findall(r"```python\n(import os\n.*?)```", README.read_text(), re.DOTALL)
+        (text,) = re.findall(
+            r"```python\n(import os\n.*?)```", (DOCS / "embed.md").read_text(), re.DOTALL
+        )
         assert "FastAPI(" in text
         assert len(text.splitlines()) < 60
         self._start, _ = free_hundreds(1, 2, 3, 80, 81, 82, 90, 91, 92)

@@ -160,6 +160,7 @@ def test_every_operation_with_every_kind_of_caller(site: Secured) -> None:
                     path = re.sub(r"{\w+}", "x", each.path).replace(
                         "valid/x", f"valid/{digest_of(token)}"
                     )
+                    path += "?limit=0" * (each.name == "changes")  # Or it would never end.
                     status = http.request(each.method, path, json={}).status_code
                     assert status * (status in (401, 403, 500)) == wanted[each.name], (
                         each.name,
@@ -170,6 +171,7 @@ def test_every_operation_with_every_kind_of_caller(site: Secured) -> None:
                     name: digest_of(token) if name == "digest" else "x"
                     for name in proto.path_fields(each).values()
                 }
+                given |= {"where": "?"} if each.name == "changes" else {}
                 try:
                     call(channel, token, method, **given)
                     status = 0

@@ -21,7 +21,7 @@ _CODE = re.compile(r"```python\n(.*?)```", re.DOTALL)
 @pytest.fixture
 def shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """The names of the README's example, beside those of the order that it is about."""
-    texts = _CODE.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+    texts = _CODE.findall((ROOT / "docs" / "test.md").read_text(encoding="utf-8"))
     (text,) = [one for one in texts if "raftoral.testing" in one]
     monkeypatch.setattr(sys, "path", [str(ROOT / "workflows"), *sys.path])
     app = load_file(ROOT / "workflows" / "order.py")

@@ -58,6 +58,7 @@ class Figure:
     """Whether the line that comes in goes on inside, to the first figure of the frame."""
     always: bool = False
     """Whether it is reached however the figure before it ends."""
+    place: str = ""
 
 
 def short(text: str, most: int = WORDS_MAX) -> str:
@@ -86,7 +87,9 @@ def _stacked(figures: list[Figure], *, ends: bool) -> Figure:
     height = sum(one.height for one in figures) + GAP * (len(figures) - 1)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
+        then = [*(one.place for one in figures[1:]), canvas.then]
         for number, one in enumerate(figures):
+            canvas.needs, canvas.then = one.place, then[number]
             if number and not figures[number - 1].ends:
                 _to(canvas, one)([(x + axis, y - GAP), (x + axis, y)])
             elif one.always:
@@ -103,11 +106,25 @@ def _to(canvas: Canvas, figure: Figure) -> Callable[[list[tuple[float, float]]],
 
 
 def _figure(node: Node) -> Figure:
+    return replace(_unplaced(node), place=node.place)
+
+
+def _marked(figure: Figure, place: str, kind: str) -> Figure:
+    """Return a figure that a page can find by its place."""
+
+    def paint(canvas: Canvas, x: float, y: float) -> None:
+        with canvas.node(place, kind):
+            figure.paint(canvas, x, y)
+
+    return replace(figure, paint=paint, place=place)
+
+
+def _unplaced(node: Node) -> Figure:
     match node:
         case Step():
-            return _step(node)
+            return _marked(_step(node), node.place, "step")
         case End():
-            return _end(node)
+            return _marked(_end(node), node.place, f"stop {node.kind}")
         case Choice():
             return _choice(node)
         case Frame():
@@ -201,7 +218,7 @@ def _diamond(choice: Choice) -> Figure:
 
 def _choice(choice: Choice) -> Figure:
     """Return a diamond; the way that goes on runs straight down, the others to its right."""
-    head = _diamond(choice)
+    head = _marked(_diamond(choice), choice.place, "step" if choice.waits else "test")
     ways = list(choice.ways)
     straight = next((way for way in ways if not leaves(way.flow) and way.flow), None)
     straight = straight or next((way for way in ways if not leaves(way.flow)), ways[0])
@@ -228,6 +245,10 @@ def _choice(choice: Choice) -> Figure:
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         middle = x + axis
+        # A way without statements was taken if no other one was, and the run went on.
+        others = (f"-{way.place}" for way in ways if way.place)
+        empty = " ".join([choice.place, canvas.then, *others])
+        canvas.needs = straight.place or empty
         head.paint(canvas, middle - head.axis, y)
         top = y + head.height
         under = top + drop + main.height
@@ -238,16 +259,18 @@ def _choice(choice: Choice) -> Figure:
         canvas.text(middle + 6, top + 13, short(straight.label, 30), "label")
         main.paint(canvas, middle - main.axis, top + drop)
         if not leaves(straight.flow):
+            canvas.leaves(straight.place or empty)
             canvas.line([(middle, under), (middle, y + height)])
         tip = middle + head.width - head.axis
         for way, side, offset, label in zip(aside, sides, centres, labels, strict=True):
-            centre = x + offset
+            centre, canvas.needs = x + offset, way.place or empty
             begin, from_ = y + head.height / 2, (tip, y + head.height / 2)
             canvas.text(centre - 9, begin - 6, label, "label right")
             if side.height:
                 _to(canvas, side)([from_, (centre, begin), (centre, top + drop)])
                 side.paint(canvas, centre - side.axis, top + drop)
             if not leaves(way.flow):
+                canvas.leaves(way.place or empty)
                 bottom = top + drop + side.height
                 points = [(centre, bottom), (centre, y + height - 8), (middle, y + height - 8)]
                 canvas.line(points if side.height else [from_, (centre, begin), *points[1:]])
@@ -304,7 +327,7 @@ def _frame(frame: Frame) -> Figure:
 
 def _lanes(lanes: Lanes) -> Figure:
     """Return lanes beside one another between two bars."""
-    columns = [_lane(way) for way in lanes.lanes]
+    columns = [_lane(way, lanes.place) for way in lanes.lanes]
     gives_ = [gives(way.flow) for way in lanes.lanes]
     tall = max(one.height for one in columns)
     wide = sum(one.width for one in columns) + 14 * (len(columns) - 1)
@@ -320,10 +343,11 @@ def _lanes(lanes: Lanes) -> Figure:
         at, top = x + (width - wide) / 2, y + head + 6 + pad
         for column, given in zip(columns, gives_, strict=True):
             canvas.frame(at, top, column.width, tall, f"lane {lanes.kind}")
-            middle = at + column.axis
+            middle, canvas.needs = at + column.axis, lanes.place
             canvas.arrow([(middle, top - pad), (middle, top + 10)])
             column.paint(canvas, at, top)
             if given or not column.ends:
+                canvas.leaves(column.place)
                 # What gives a value leaves the lane wherever it stands.
                 begin = top + (tall if column.ends else column.height - 10)
                 canvas.arrow([(middle, begin), (middle, top + tall + pad)])
@@ -333,8 +357,12 @@ def _lanes(lanes: Lanes) -> Figure:
     return Figure(width, height, width / 2, ends=False, paint=paint, framed=True)
 
 
-def _lane(way: Way) -> Figure:
-    figures = [_head(way.label, "lane"), *(_figure(node) for node in way.flow)]
+def _lane(way: Way, around: str) -> Figure:
+    kind = "step arm" if way.label.startswith(("on ", "after ")) else "test"
+    figures = [
+        _marked(_head(way.label, "lane"), around, kind),
+        *(_figure(node) for node in way.flow),
+    ]
     inner = _stacked(figures, ends=leaves(way.flow))
     return Figure(
         inner.width + 24,
@@ -342,6 +370,7 @@ def _lane(way: Way) -> Figure:
         inner.axis + 12,
         inner.ends,
         lambda canvas, x, y: inner.paint(canvas, x + 12, y + 10),
+        place=way.place,
     )
 
 
@@ -350,7 +379,10 @@ def _guard(guard: Guard) -> Figure:
     body = _framed(sequence(guard.flow), "try", "try")
     catches = []
     for way in guard.catches:
-        figures = [_head(way.label, "catch"), *(_figure(node) for node in way.flow)]
+        figures = [
+            _marked(_head(way.label, "catch"), way.place, "test"),
+            *(_figure(node) for node in way.flow),
+        ]
         catches.append(_stacked(figures, ends=leaves(way.flow)))
     lefts = []
     at = body.width + ASIDE + 10
@@ -366,12 +398,14 @@ def _guard(guard: Guard) -> Figure:
         body.paint(canvas, x, y)
         middle = x + body.axis
         if not body.ends:
+            canvas.leaves(guard.place)
             canvas.line([(middle, y + body.height), (middle, y + height)])
-        for one, left in zip(catches, lefts, strict=True):
-            centre = x + left + one.axis
+        for way, one, left in zip(guard.catches, catches, lefts, strict=True):
+            centre, canvas.needs = x + left + one.axis, way.place
             canvas.arrow([(x + body.width, y + 20), (centre, y + 20), (centre, y + drop)], "error")
             one.paint(canvas, x + left, y + drop)
             if not one.ends:
+                canvas.leaves(way.place)
                 under = y + height - 8
                 canvas.line([(centre, y + drop + one.height), (centre, under), (middle, under)])
                 canvas.dot(middle, under)

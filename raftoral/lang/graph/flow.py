@@ -8,7 +8,7 @@ its line ends as blanks.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, assert_never
 
 from raftoral.errors import UsageError
@@ -31,7 +31,17 @@ Leaving: TypeAlias = Literal["return", "fail", "restart", "give", "break", "cont
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Placed:
+    """``place`` says when a run has come here: it has reached ``line:column``, or with ``!`` raised an error there.
+
+    Of several such words all must hold, and one that begins with ``-`` must not.
+    """
+
+    place: str = field(default="", kw_only=True, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Step(Placed):
     """One statement in a box: what it does, the clauses below it, and what takes it back."""
 
     kind: Kind
@@ -41,7 +51,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class End(Placed):
     """A statement after which nothing follows."""
 
     kind: Leaving
@@ -49,7 +59,7 @@ class End:
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class Way(Placed):
     """One way out of a choice, a lane, or a caught error: its label and what happens there."""
 
     label: str
@@ -57,7 +67,7 @@ class Way:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class Choice(Placed):
     """One of several ways; ``waits`` if the run waits here instead of deciding."""
 
     text: str
@@ -66,7 +76,7 @@ class Choice:
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class Frame(Placed):
     """A part with a frame around it: a loop, a saga, what `finally` does, or turns side by side."""
 
     kind: Literal["loop", "fan", "saga", "finally"]
@@ -75,7 +85,7 @@ class Frame:
 
 
 @dataclass(frozen=True, slots=True)
-class Lanes:
+class Lanes(Placed):
     """Branches that run at the same time: all of them, or until the first has ended."""
 
     kind: Literal["parallel", "race"]
@@ -84,7 +94,7 @@ class Lanes:
 
 
 @dataclass(frozen=True, slots=True)
-class Guard:
+class Guard(Placed):
     """A part whose errors are caught."""
 
     flow: Flow
@@ -148,6 +158,35 @@ def flow_of(workflow: ast.WorkflowDef, source: Source) -> Flow:
     return () if workflow.block is None else _Reader(source).block(workflow.block)
 
 
+def brief(flow: Flow) -> Flow:
+    """Return a flow with fewer words: no variables, log lines, clauses or arguments."""
+    quiet = ("let", "checkpoint", "log")
+    return tuple(_brief(one) for one in flow if not (isinstance(one, Step) and one.kind in quiet))
+
+
+def _brief(node: Node) -> Node:
+    def shorter(ways: tuple[Way, ...]) -> tuple[Way, ...]:
+        return tuple(Way(w.label, brief(w.flow), place=_first(w.flow)) for w in ways)
+
+    match node:
+        case Step():
+            return replace(node, text=node.text.partition("(")[0].rpartition(" = ")[2], clauses=())
+        case End():
+            return replace(node, text=node.text.partition("(")[0][:28])
+        case Choice():
+            return replace(node, ways=shorter(node.ways))
+        case Frame():
+            return replace(node, flow=brief(node.flow))
+        case Lanes():
+            return replace(node, lanes=shorter(node.lanes))
+        case Guard():
+            return replace(node, flow=brief(node.flow), catches=shorter(node.catches))
+
+
+def _first(flow: Flow) -> str:
+    return flow[0].place if flow else ""
+
+
 def heading(workflow: ast.WorkflowDef, source: Source) -> tuple[str, str]:
     """Return name and version of a workflow, and its inputs and result."""
     reader = _Reader(source)
@@ -165,7 +204,7 @@ class _Reader:
     """Turns statements into nodes; ``source`` has their words."""
 
     def __init__(self, source: Source) -> None:
-        self._text = source.text
+        self._source, self._text = source, source.text
         self._checkpoints: set[str] = set()
         self._depth = 0
 
@@ -194,13 +233,17 @@ class _Reader:
             end = self._text.index(")", end) + 1
         return start, end
 
+    def _place(self, node: _Spanned) -> str:
+        return "{}:{}".format(*self._source.place(node.span.start))
+
     def block(self, block: ast.Block) -> Flow:
         found: list[Node] = []
         self._depth += 1
         if self._depth > DEPTH_MAX:
             raise UsageError(f"blocks deeper than {DEPTH_MAX} levels are not drawn, and do not run")
         for statement in block.statements:
-            found += self.statement(statement)
+            place = self._place(statement)
+            found += (replace(node, place=place) for node in self.statement(statement))
         self._depth -= 1
         return tuple(found)
 
@@ -233,7 +276,7 @@ class _Reader:
             case ast.SignalDef() | ast.QueryDef() | ast.UpdateDef():
                 return []  # what others may ask for is not a step
             case ast.Require(_, condition, otherwise):
-                error = (End("fail", self.text(otherwise)),)
+                error = (End("fail", self.text(otherwise), place=f"{self._place(one)}!"),)
                 return [Choice(self.text(condition), (Way("yes", ()), Way("no", error)))]
             case ast.Return(_, value):
                 return [End("return", self.text(value))]
@@ -257,7 +300,10 @@ class _Reader:
                     found = [Way(self.text(arm.condition), self.block(arm.block)) for arm in arms]
                     return [Choice("the first that holds", (*found, Way("else", rest)))]
                 for arm in reversed(arms):
-                    ways = (Way("yes", self.block(arm.block)), Way("no", rest))
+                    then = self.block(arm.block)
+                    if arm is not arms[-1]:
+                        rest = (replace(rest[0], place=f"{self._place(one)} -{_first(then)}"),)
+                    ways = (Way("yes", then), Way("no", rest))
                     rest = (Choice(self.text(arm.condition), ways),)
                 return rest
             case ast.Match(_, subject, cases):

@@ -5,14 +5,15 @@ Light and dark follow the reader's setting. Every shape has its whole text as a 
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 from xml.sax.saxutils import escape, quoteattr
 
 from raftoral.lang.graph.figures import LETTER, SMALL, Figure, sequence, short
-from raftoral.lang.graph.flow import flow_of, heading, leaves
+from raftoral.lang.graph.flow import Flow, flow_of, heading, leaves
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from raftoral.lang import ast
     from raftoral.lang.source import Source
@@ -103,7 +104,13 @@ def _colours() -> str:
 class Canvas:
     """Collects shapes; frames lie at the bottom, lines over them, everything else on top."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, for_page: bool = False) -> None:
+        """A picture ``for_page`` has places, and no styles."""
+        self._for_page = for_page
+        self.needs = ""
+        """The place at which a run has gone the lines that are drawn now; see `raftoral.lang.graph.flow.Placed`."""
+        self.then = "end"
+        """The place behind the figure that is painted now."""
         self._frames: list[str] = []
         self._lines: list[str] = []
         self._shapes: list[str] = []
@@ -116,7 +123,7 @@ class Canvas:
                 f'<svg xmlns="http://www.w3.org/2000/svg" width="{w}" height="{h}" '
                 f'viewBox="0 0 {w} {h}" role="img">',
                 f"<title>{escape(title)}</title>",
-                f"<style>{escape(_STYLE)}{escape(_colours())}</style>",
+                f"<style>{escape(_STYLE)}{escape(_colours())}</style>" * (not self._for_page),
                 '<defs><marker id="tip" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '
                 'markerHeight="7" orient="auto"><path class="tip" d="M0 0L8 4L0 8z"/></marker>'
                 '<marker id="error-tip" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '
@@ -130,6 +137,19 @@ class Canvas:
                 "",
             ]
         )
+
+    def leaves(self, place: str) -> None:
+        """The next lines lead from a place to what follows."""
+        self.needs = f"{place} {self.then}"
+
+    @contextmanager
+    def node(self, place: str, kind: str) -> Iterator[None]:
+        """Put the shapes of one statement into a group, if this is for a page."""
+        if self._for_page:
+            self._shapes.append(f'<g class="n {kind}" data-at="{place}">')
+        yield
+        if self._for_page:
+            self._shapes.append("</g>")
 
     def _shape(self, words: str, hint: str = "") -> None:
         title = f"<title>{escape(hint)}</title>" if hint else ""
@@ -174,7 +194,8 @@ class Canvas:
 
     def line(self, points: Sequence[tuple[float, float]], style: str = "", tip: str = "") -> None:
         """Draw a line through points, its corners rounded."""
-        self._lines.append(f'<path d="{_path(points)}" class="line {style}"{tip}/>')
+        at = f' data-at="{self.needs}"' * self._for_page
+        self._lines.append(f'<path d="{_path(points)}" class="line {style}"{tip}{at}/>')
 
     def arrow(self, points: Sequence[tuple[float, float]], style: str = "") -> None:
         """Draw a line with a tip at its end."""
@@ -201,10 +222,12 @@ def _towards(corner: tuple[float, float], other: tuple[float, float]) -> tuple[f
 
 def svg(workflow: ast.WorkflowDef, source: Source) -> str:
     """Return the picture of one workflow."""
-    name, inputs = heading(workflow, source)
-    flow = flow_of(workflow, source)
+    return painted(Canvas(), flow_of(workflow, source), *heading(workflow, source))
+
+
+def painted(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
+    """Return the picture of a flow, under the name and the inputs of its workflow."""
     body = sequence(flow)
-    canvas = Canvas()
     top = _start(name, short(inputs, 76))
     last = not leaves(flow)
     axis = max(top.axis, body.axis)
@@ -217,9 +240,11 @@ def svg(workflow: ast.WorkflowDef, source: Source) -> str:
     body.paint(canvas, middle - body.axis, at)
     height = at + body.height
     if last:
+        canvas.needs = "end"
         canvas.arrow([(middle, height), (middle, height + 26)])
-        canvas.pill(middle - 34, height + 26, 68, 28, "end return", hint="the end")
-        canvas.text(middle, height + 44.5, "end", "code middle")
+        with canvas.node("end", "stop return"):
+            canvas.pill(middle - 34, height + 26, 68, 28, "end return", hint="the end")
+            canvas.text(middle, height + 44.5, "end", "code middle")
         height += 54
     return canvas.svg(width + 2 * MARGIN, height + MARGIN, f"workflow {name}")
 

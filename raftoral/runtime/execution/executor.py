@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections import Counter, OrderedDict
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.errors import (
@@ -45,6 +44,7 @@ from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral.runtime.execution import stuck
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
+from raftoral.runtime.execution.census import Census, Spot, spots_of
 from raftoral.runtime.execution.driver import Driver, Live
 from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
@@ -100,12 +100,13 @@ class Asleep(NamedTuple):
 
     owner: NodeId
     waiting_for: str
+    spots: tuple[Spot, ...]
 
 
 @lru_cache(4096)
-def _asleep(owner: NodeId, waiting_for: str = "") -> Asleep:
+def _asleep(owner: NodeId, waiting_for: str = "", spots: tuple[Spot, ...] = ()) -> Asleep:
     """Return the record of a run that sleeps: one for all that sleep alike."""
-    return Asleep(owner, waiting_for)
+    return Asleep(owner, waiting_for, spots)
 
 
 def _about(run: Run) -> dict[str, str]:
@@ -154,6 +155,7 @@ class Executor:
         self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
         self._revisions: dict[str, tuple[Definition | None, Index]] = {}
         """The newest revision for each meaning that runs have."""
+        self._census: Census | None = None
         self._published = False
         self._stops = False
         self._closed = False
@@ -199,6 +201,7 @@ class Executor:
         self._behind.clear()
         self._slow.clear()
         self._young.clear()
+        self._census = None
 
     def is_live(self, run_id: RunId) -> bool:
         """Return whether a run has not ended, as far as this node knows."""
@@ -210,20 +213,24 @@ class Executor:
 
     def owners(self) -> Counter[NodeId]:
         """Return how many live runs each node owns."""
-        return Counter(map(self._owner_of, chain(self.live, self.asleep)))
+        found = Counter(map(attrgetter("owner"), self.asleep.values()))
+        return found + Counter(each.core.run.owner for each in self.live.values())
 
-    def steps(self) -> Counter[str]:
-        """Return how many runs of this node wait for each step; all turns of a loop count as one."""
-        own = Counter(
-            self.waiting_for(each)
-            for each in chain(self.live, self.asleep)
-            if self._owner_of(each) == self._node
-        )
-        found: Counter[str] = Counter()
-        for text, number in own.items():
-            kind, _, path = re.split(r" = | \(|, and ", text)[0].partition(" ")
-            found[f"{kind} {path.rpartition('/')[2].partition('#')[0]}".strip()] += number
-        return found
+    def census(self) -> Census:
+        """Return the count of this node's runs by step; the caller counts those that are stale."""
+        if self._census is None:
+            self._census = Census()
+            self._census.stale.update(self.live, self.asleep)
+        return self._census
+
+    def spots(self, run_id: RunId, *, wake: bool) -> tuple[Spot, ...]:
+        """Return where a run stands, if that is known here; ``wake`` replays it for that, unless it is young."""
+        if wake and run_id not in self._young:
+            self.attempted(run_id)
+        if (live := self.live.get(run_id)) is not None:
+            return spots_of(live.core.replay)
+        asleep = self.asleep.get(run_id)
+        return () if asleep is None else asleep.spots
 
     def _owner_of(self, run_id: RunId) -> NodeId:
         """Return the owner of a run; `NOBODY` if the run is not live."""
@@ -244,6 +251,8 @@ class Executor:
         asleep = self.asleep.get(run_id)
         if asleep is not None and not asleep.waiting_for:
             self._awaken(run_id)  # It did not rest when it was last seen here, if ever.
+            if len(self.live) > self.generators_max:
+                self._work_soon()
         live = self.live.get(run_id)
         return [] if live is None else live.core.attempted()
 
@@ -434,7 +443,10 @@ class Executor:
         for _ in range(min(2 * surplus, LOOKS_FOR_REST)):
             run_id, live = next(iter(self.live.items()))
             if live.core.resting() and surplus > 0 and not (live.vault and live.vault.busy):
-                self.asleep[run_id] = _asleep(live.core.run.owner, live.core.waiting_for())
+                core = live.core
+                self.asleep[run_id] = _asleep(
+                    core.run.owner, core.waiting_for(), spots_of(core.replay)
+                )
                 del self.live[run_id]
                 self._drop(live)
                 surplus -= 1
@@ -511,6 +523,8 @@ class Executor:
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
             self._cut.pop(run.id, None)
+            if self._census is not None:
+                self._census.drop(run.id)
             self.live.pop(run.id, None)
             self.asleep.pop(run.id, None)
             if live is not None:
@@ -522,6 +536,8 @@ class Executor:
         elif live is not None:
             core = live.core
             self._follow(live, lambda: core.step(Committed(run, base, events)))
+        elif run.id in self.asleep:
+            self.asleep[run.id] = _asleep(run.owner)  # It waits for something else now.
 
     def _regenerated(self, run: Run) -> None:
         """Replay a run again: what this node knows of it belongs to another history."""
@@ -536,7 +552,7 @@ class Executor:
         if not run.owner:
             log.warning("run %s is parked: %s", run.id, run.reason, extra=_about(run))
         if (asleep := self.asleep.get(run.id)) is not None:
-            self.asleep[run.id] = _asleep(run.owner, asleep.waiting_for)
+            self.asleep[run.id] = _asleep(run.owner, asleep.waiting_for, asleep.spots)
         live = self.live.get(run.id)
         if live is None or run.epoch <= live.core.run.epoch:
             return
@@ -604,6 +620,8 @@ class Executor:
         self._work()
 
     def _look_at(self, run_id: RunId) -> None:
+        if self._census is not None and self.is_live(run_id):
+            self._census.stale.add(run_id)
         live = self.live.get(run_id)
         if live is None:
             asleep = self.asleep.get(run_id)

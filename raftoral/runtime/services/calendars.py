@@ -68,6 +68,10 @@ class Calendar:
                 "such as '0 9 * * MON-FRI', or 'every 15m'"
             ) from None
 
+    def words(self) -> str:
+        """Return the rule in English, such as ``At 03:00 every day``."""
+        return self._cron.capitalize() if self._every else CronSim(self._cron, EPOCH).explain()
+
     def after(self, moment: Millis) -> Millis | None:
         """Return the first time after ``moment`` (milliseconds since 1970); None if there is none."""
         return next(self._times(moment), None)

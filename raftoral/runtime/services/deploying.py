@@ -22,6 +22,8 @@ from raftoral.registry.definition import Definition, python_definition, rwf_defi
 from raftoral.runtime.views import DefinitionView
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftoral.kv import Reader
     from raftoral.machines.runs import Run
     from raftoral.replay.effects import Workflow
@@ -94,13 +96,19 @@ class Deploying:
         by: str,
         note: str,
         signature: bytes = b"",
+        checks: Sequence[str] = (),
     ) -> list[DefinitionView]:
         """Put several definitions into the registry, all or none; see `raftoral.registry.catalog.add_all`."""
         self._check(definitions, signature)
-        return await self._deploy_all(definitions, checked_against, by, note)
+        return await self._deploy_all(definitions, checked_against, by, note, checks)
 
     async def _deploy_all(
-        self, definitions: list[Definition], checked_against: list[str], by: str, note: str
+        self,
+        definitions: list[Definition],
+        checked_against: list[str],
+        by: str,
+        note: str,
+        checks: Sequence[str] = (),
     ) -> list[DefinitionView]:
         self._routing.check_room(MANAGEMENT)
         if management.cluster_format(self._routing.topology) == OLDEST:
@@ -113,7 +121,7 @@ class Deploying:
                 "files in several steps"
             )
         edited = await self._take_edits(definitions)
-        command = DeployAll(encoded, checked_against, by, note).encode()
+        command = DeployAll(encoded, checked_against, by, note, [*checks]).encode()
         added = cast("list[Value]", (await self._routing.propose(MANAGEMENT, command))[1])
         return [
             self._view(each, new=each in edited or [each.name, each.version] in added)
@@ -182,6 +190,7 @@ class Deploying:
             now.at,
             now.by,
             now.note,
+            now.check,
         )
 
 

@@ -32,7 +32,7 @@ class Forking:
     unique: Callable[[], str]
     """Makes a text that is new each time."""
 
-    async def retry(self, run_id: str, generation: int | None, new_keys: bool) -> int:
+    async def retry(self, run_id: str, generation: int | None, new_keys: bool, by: str = "") -> int:
         """Let a run that ended and did not complete go on; return the generation that does.
 
         ``generation`` is the one that failed: repeated, a retry of it changes nothing more. None is
@@ -46,7 +46,7 @@ class Forking:
         routing = self.starts.routing
         routing.check_room(routing.group_of(chosen))
         command = RetryRun(chosen, generation, new_keys).encode()
-        result = await routing.propose(routing.group_of(chosen), command)
+        result = await routing.say(chosen, command, by)
         return int(result[2])
 
     async def fork(

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 PAGE_BYTES_MAX: Final = 256 * 1024
+PAGE_EVENTS_MAX: Final = 500
 
 
 class Steps(NamedTuple):
@@ -191,11 +192,16 @@ class Histories:
         topic = Topic(self._routing.group_of(chosen), chosen, STEPS)
 
         async def more() -> Steps | None:
-            steps = await self._steps(topic.group, chosen, generation, position)
+            steps = await self.shown(topic.group, chosen, generation, position)
             return steps if steps.events or steps.complete else None
 
         found = await self._subscriptions.until(topic, more)
         assert found is not None, "there is no limit of time"
+        return found
+
+    async def shown(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
+        """Return a page of the steps that are there from one on, as users may see them."""
+        found = await self._steps(group, run_id, generation, position)
         if any(map(may_be_sealed, found.events)):
             found = found._replace(events=await self._routing.encryption.shown(found.events))
         return found._replace(events=[*map(without_secrets, found.events)])
@@ -206,11 +212,10 @@ class Histories:
             return Steps(*cast("Any", answer))
         run = await self._lookup.find(group, run_id)
         start = position if run.generation == generation else 0
-        state = self._routing.state(group)
-        events = _cut(runs.history(state, run_id, start))
-        times = runs.times(state, run_id, start)[: len(events)]
+        events, times = runs.page(self._routing.state(group), run, start, PAGE_EVENTS_MAX)
+        events = _cut(events)
         complete = not run.live and start + len(events) >= run.length
-        return Steps(run.generation, start, events, [*times], complete)
+        return Steps(run.generation, start, events, times[: len(events)], complete)
 
     async def _serve_steps(self, run_id: str, generation: int, position: int) -> Value:
         chosen = runs.check_known_id(run_id)

@@ -19,11 +19,12 @@ from raftoral.formats import OLDEST
 from raftoral.ids import Millis, RunId
 from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter
+from raftoral.machines.runs import find
 from raftoral.runtime.services.routing import from_wire, to_wire
 from raftoral.runtime.views import RunView, plain_run, run_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncGenerator, Callable
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.machines.runs import Run
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 LIST_MAX: Final = 1_000
-LIST_SLICE: Final = 500
+LIST_SLICE: Final = 10
 """How many runs are looked at before the loop gets its turn again."""
 
 PAGE_BYTES_MAX: Final = 256 * 1024
@@ -71,6 +72,17 @@ class Listing:
 
         pages = await self._routing.ask_nodes(of_node, self._routing.groups())
         return sorted(chain.from_iterable(pages), key=_place, reverse=True)[:limit]
+
+    async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
+        """Yield the first page now, and whenever it is another one a second later."""
+        last, clock = None, asyncio.get_running_loop().time
+        while True:
+            began = clock()
+            page = await self.page(Filter(where=where), limit, None)
+            pause = max(1, 5 * (clock() - began))  # A costly filter must not keep the node busy.
+            if page != last:
+                yield (last := page)
+            await asyncio.sleep(pause)
 
     async def _newest(
         self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
@@ -116,9 +128,14 @@ class Listing:
             reverse=True,
         )
         found: list[RunView] = []
-        for seen, (group, run) in enumerate(runs, start=1):
-            if wanted.fits(states[group], run):
-                view = self._lookup.view(group, run)
+        wake = not where and limit <= 100  # Long lists are for programs.
+        for seen, (group, read) in enumerate(runs, start=1):
+            if where and where.reads_step and read.live:
+                await self._lookup.replayed(group, read.id)
+                self._routing.check_here(groups)
+            run = find(states[group], read.id)  # It may have changed since the merge read it.
+            if run is not None and wanted.fits(states[group], run):
+                view = self._lookup.explained(self._lookup.view(group, run), run, wake=wake)
                 if run.encrypted:
                     view = await self._routing.encryption.view(
                         view, needed=bool(where and where.cells)

@@ -13,20 +13,44 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import unpack
 from raftoral.errors import CodecFailed, NoMajority, ResultExpired, UnknownRun
-from raftoral.machines import mail, removed, runs, search
+from raftoral.formats import OLDEST
+from raftoral.ids import GroupId
+from raftoral.machines import (
+    counting,
+    layout,
+    mail,
+    management,
+    queued,
+    removed,
+    runs,
+    search,
+    trail,
+)
 from raftoral.machines.children import parent_of
 from raftoral.machines.owners import NOBODY_YET
 from raftoral.owner.core import WITHHELD
+from raftoral.registry import catalog
+from raftoral.registry.definition import declared_errors
 from raftoral.replay.failures import as_error
-from raftoral.replay.history import RunEnded, decode
+from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, RunEnded, decode
+from raftoral.replay.wording import step_name
 from raftoral.runtime.services.routing import refusal_of
 from raftoral.runtime.services.subscriptions import STANDING, STEPS, Topic
-from raftoral.runtime.views import AttemptView, ErrorView, RunView, plain_run, run_of
+from raftoral.runtime.views import (
+    ActionView,
+    AttemptView,
+    ErrorView,
+    OwnerView,
+    RunView,
+    StandingView,
+    plain_run,
+    run_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
 
-    from raftoral.ids import GroupId, Millis, RunId
+    from raftoral.ids import Millis, RunId
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.execution.executor import Executor
     from raftoral.runtime.services.routing import Routing
@@ -40,6 +64,14 @@ FIRST_CELLS_S: Final = 2.0
 ATTEMPTS_SHOWN: Final = 20
 ERROR_SHOWN: Final = 500
 """How many steps that are being attempted a run is shown with, and how much of the failure of each."""
+
+REPLAYED_FOR_LIST: Final = 200
+"""The longest history that is replayed only to say in a list where its run stands."""
+
+ENDLESS: Final = 100_000
+"""So many attempts mean: until it succeeds."""
+
+_KINDS: Final = {ActivityEnded: "compute", ChildEnded: "call", CallbackEnded: "callback"}
 
 
 class Lookup:
@@ -81,10 +113,21 @@ class Lookup:
             # First, because it replays a run that this member does not follow yet.
             attempts = [] if local else self._attempts(group, run)
             view = replace(self.view(group, run), unconfirmed=unconfirmed, attempts=attempts)
+            if not local:
+                view = self.explained(view, run, whole=True)
             return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases take one argument.
         asked: list[Value] = [run_id, True] if or_copy else [run_id]
         return run_of(await self._routing.ask(group, "run.show", asked))
+
+    async def glance(self, run_id: RunId) -> RunView:
+        """Return a run as a list shows it: with the steps that it stands at, and perhaps a little old."""
+        group = self._routing.group_of(run_id)
+        if not self._routing.is_here(group):
+            return await self.show(run_id)
+        run = await self.find(group, run_id)
+        view = self.explained(self.view(group, run), run, wake=True)
+        return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
         return plain_run(await self.show(run_id, or_copy=or_copy))
@@ -227,6 +270,67 @@ class Lookup:
                 for each in mail.set_aside_of(self._routing.state(group), run.id)
             ],
         )
+
+    def explained(
+        self, view: RunView, run: runs.Run, *, wake: bool = False, whole: bool = False
+    ) -> RunView:
+        """Return a view with why the run is where it is; if it is to be ``whole``, with owners and actions too."""
+        if run.status == runs.COMPLETED and not whole:
+            return view
+        if management.cluster_format(self._routing.topology) == OLDEST:
+            return view  # A node of the release before could not read it.
+        group = GroupId(view.group)
+        state = self._routing.state(group)
+        return replace(
+            view,
+            standing=self.standing(group, run, wake=wake and run.length <= REPLAYED_FOR_LIST),
+            declared=view.error is not None
+            and self.declares(run.name, run.version, view.error.name),
+            queue=run.queue[1] if queued.waits(run) else "",
+            owners=[OwnerView(*each) for each in trail.owners(state, run)] if whole else [],
+            actions=[ActionView(*each) for each in trail.actions(state, run.id)] if whole else [],
+        )
+
+    async def replayed(self, group: GroupId, run_id: RunId) -> None:
+        """Return once this node knows the steps of a live run, however long its history is."""
+        await self._executors[group].decrypted(run_id)
+
+    def declares(self, name: str, version: int, error: str) -> bool:
+        """Return whether a workflow lists an error under ``raises``."""
+        definition = catalog.find(self._routing.topology, name, version)
+        return definition is not None and error in declared_errors(definition)
+
+    def standing(self, group: GroupId, run: runs.Run, *, wake: bool = False) -> list[StandingView]:
+        """Return the steps that a run waits for, as far as that is known here; or the one that it failed by."""
+        state, executor = self._routing.state(group), self._executors[group]
+        if not run.live:
+            error, event = counting.failure(state, run) if run.status == runs.FAILED else ("", None)
+            if event is None:
+                return []
+            failed = StandingView(
+                event.path, _KINDS[type(event)], step_name(event), 0, run.ended_at
+            )
+            return [replace(failed, attempt=getattr(event, "attempts", 0), error=error)]
+        spots, found = executor.spots(run.id, wake=wake), []
+        is_busy = any(each.kind == "compute" for each in spots)
+        attempted = {wait.path: wait for wait, _ in executor.attempted(run.id)} if is_busy else {}
+        for path, kind, name, line, position in spots:
+            due = layout.number_of(state.get(layout.timer_key(run.id, path)))
+            step = StandingView(path, kind, name, line, runs.settled_at(state, run, position), due)
+            if (wait := attempted.get(path)) is not None:
+                most = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
+                last = wait.failure or ["", ""]
+                step = replace(
+                    step,
+                    due=wait.not_before or 0,
+                    attempt=wait.attempt,
+                    of=most * (most < ENDLESS),
+                    error=str(last[0]),
+                    message=str(last[1])[:ERROR_SHOWN],
+                    queue=executor.queue_of(wait),
+                )
+            found.append(step)
+        return found
 
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:
         """Return the steps of a run that are being attempted, on any node."""

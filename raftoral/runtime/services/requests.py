@@ -176,33 +176,43 @@ class Requests:
             return None
 
     # -------------------------------------------------------------- its life
-    async def cancel(self, run_id: str, reason: str, request: str | None = None) -> None:
+    async def cancel(
+        self, run_id: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
         """Ask a run to stop."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Cancel(chosen, reason, request or self._unique()))
+        await self._say(chosen, Cancel(chosen, reason, request or self._unique()), by)
 
-    async def terminate(self, run_id: str, reason: str, request: str | None = None) -> None:
+    async def terminate(
+        self, run_id: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
         """End a run at once."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Terminate(chosen, reason, request or self._unique()))
+        await self._say(chosen, Terminate(chosen, reason, request or self._unique()), by)
 
-    async def skip(self, run_id: str, step: str, reason: str, request: str | None = None) -> None:
+    async def skip(
+        self, run_id: str, step: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
         """Let a compensation of a run be that will never succeed."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, SkipStep(chosen, step, reason, request or self._unique()))
+        await self._say(chosen, SkipStep(chosen, step, reason, request or self._unique()), by)
 
-    async def pause(self, run_id: str, reason: str, request: str | None = None) -> None:
+    async def pause(
+        self, run_id: str, reason: str, request: str | None = None, by: str = ""
+    ) -> None:
         """Let a run begin nothing more."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Pause(chosen, reason, request or self._unique()))
+        await self._say(chosen, Pause(chosen, reason, request or self._unique()), by)
 
-    async def resume(self, run_id: str, request: str | None = None) -> None:
+    async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
         """Let a paused run go on."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Resume(chosen, request or self._unique()))
+        await self._say(chosen, Resume(chosen, request or self._unique()), by)
 
     # -------------------------------------------------------------- what it is sent
-    async def signal(self, run_id: str, name: str, payload: object, signal_id: str | None) -> None:
+    async def signal(
+        self, run_id: str, name: str, payload: object, signal_id: str | None, by: str = ""
+    ) -> None:
         """Put a signal into a run's mailbox; the same ``signal_id`` is one signal.
 
         `InvalidInput` if the run's workflow takes none of that name, or not with such a payload.
@@ -211,7 +221,7 @@ class Requests:
         self._routing.check_room(self._routing.group_of(chosen))
         mark = self._checked_mail("signal", name, signal_id)
         data = await self._checked_payload(chosen, "signal", name, payload)
-        await self._say(chosen, Signal(chosen, name, mark, data))
+        await self._say(chosen, Signal(chosen, name, mark, data), by)
 
     async def update(
         self,
@@ -220,6 +230,7 @@ class Requests:
         payload: object,
         update_id: str | None,
         timeout: float | None,
+        by: str = "",
     ) -> Value:
         """Put a request into a run's mailbox and return its answer; the same id is one request.
 
@@ -231,7 +242,7 @@ class Requests:
         self._routing.check_room(self._routing.group_of(chosen))
         mark = self._checked_mail("update", name, update_id)
         data = await self._checked_payload(chosen, "update", name, payload)
-        result = await self._say(chosen, Update(chosen, name, mark, data))
+        result = await self._say(chosen, Update(chosen, name, mark, data), by)
         if result[1] == "answered":
             return _told(Answer(result[2], await self._routing.encryption.open(unpack(result[3]))))
         group = self._routing.group_of(chosen)
@@ -327,9 +338,9 @@ class Requests:
                 )
         return mark
 
-    async def _say(self, run_id: RunId, command: Command) -> Result:
+    async def _say(self, run_id: RunId, command: Command, by: str = "") -> Result:
         """Put a command through the log of a run's group."""
-        return await self._routing.propose(self._routing.group_of(run_id), command.encode())
+        return await self._routing.say(run_id, command.encode(), by)
 
 
 def _run_of(token: str) -> RunId:

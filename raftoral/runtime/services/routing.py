@@ -23,8 +23,10 @@ from raftoral.errors import (
     UnknownDefinition,
     UsageError,
 )
+from raftoral.formats import OLDEST
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, NodeId, RunId
 from raftoral.machines import management
+from raftoral.machines.commands import By
 from raftoral.machines.placement import home_of, slot_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.services.encryption import PRIVATE_CALLS, Encryption
@@ -42,6 +44,9 @@ T = TypeVar("T")
 
 AGAIN_S: Final = 0.02
 """How soon a proposal whose fate is unknown is repeated."""
+
+ASK_S: Final = 2.0
+"""How long `Routing.ask_all` waits for a node."""
 
 MOVING_S: Final = 0.05
 """How soon a group is asked again that does not own a slot (yet, or any more)."""
@@ -161,6 +166,12 @@ class Routing:
                 raise refusal_of(result)
             await asyncio.sleep(MOVING_S)
 
+    async def say(self, run_id: RunId, command: bytes, by: str = "") -> Result:
+        """Put a command about a run through the log of its group, with the name of who asks, if that can be kept."""
+        if by and management.cluster_format(self.topology) > OLDEST:
+            command = By(by, command).encode()
+        return await self.propose(self.group_of(run_id), command)
+
     # -------------------------------------------------------------- questions
     async def ask(
         self, group: GroupId, method: str, body: list[Value], *, extra_s: float = 0.0
@@ -202,6 +213,27 @@ class Routing:
                 else:
                     answers.append(answer)
         return answers
+
+    async def ask_all(
+        self, method: str, here: Callable[..., Awaitable[Value]], body: list[Value]
+    ) -> dict[NodeId, list[Any]]:
+        """Return the lists that nodes answer with; without those that are silent or have an older release."""
+
+        async def ask(node: NodeId) -> Value:
+            if node == self.node:
+                return await here(*body)
+            async with asyncio.timeout(ASK_S):
+                return await self.call(node, method, body)
+
+        nodes = [each.id for each in management.nodes(self.topology)]
+        answers = await asyncio.gather(*map(ask, nodes), return_exceptions=True)
+        found = {}
+        for node, answer in zip(nodes, answers, strict=True):
+            if isinstance(answer, list):
+                found[node] = answer
+            elif not isinstance(answer, (RaftoralError, TimeoutError)):
+                raise cast("BaseException", answer)
+        return found
 
     def _dealt(self, groups: Iterable[GroupId], silent: set[NodeId]) -> dict[NodeId, list[GroupId]]:
         """Deal groups to their members: those that have the most of what is left come first."""

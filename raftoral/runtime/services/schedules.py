@@ -23,8 +23,9 @@ from raftoral.errors import (
     UnknownSchedule,
     UsageError,
 )
+from raftoral.formats import OLDEST
 from raftoral.ids import Index, Millis
-from raftoral.machines import runs, schedules
+from raftoral.machines import management, runs, schedules
 from raftoral.machines.commands import (
     Backfill,
     DropSchedule,
@@ -36,7 +37,7 @@ from raftoral.machines.schedules import Spec
 from raftoral.runtime.sealing import hidden
 from raftoral.runtime.services.calendars import Calendar
 from raftoral.runtime.services.routing import from_wire, to_wire
-from raftoral.runtime.views import ScheduleView, SpecView
+from raftoral.runtime.views import RecentView, ScheduleView, SpecView
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
 
 PAGE_MAX: Final = 100
 """How many schedules travel in one message."""
+
+RECENT: Final = 7
 
 TRIES_MAX: Final = 5
 """How often a change is tried on a schedule that others change too."""
@@ -73,6 +76,7 @@ class Schedules:
         self._now = now
         self._unique = unique
         routing.serve("schedule.show", self._serve_show)
+        routing.serve("schedule.runs", self._serve_recent)
         routing.serve("schedule.list", self._serve_list)
 
     # -------------------------------------------------------------- looking
@@ -101,7 +105,29 @@ class Schedules:
         """Return the schedules of all groups, by id."""
         found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
         views = [await self._opened(view) for view in chain.from_iterable(found)]
-        return sorted(views, key=lambda view: view.id)
+        views.sort(key=lambda view: view.id)
+        if management.cluster_format(self._routing.topology) == OLDEST:
+            return views
+        return [replace(view, recent=await self._recent(view.id)) for view in views]
+
+    async def _recent(self, schedule: str) -> list[RecentView]:
+        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+            if node == self._routing.node:
+                return await self._serve_recent(groups, schedule)
+            return await self._routing.call(node, "schedule.runs", [[*groups], schedule])
+
+        found = await self._routing.ask_nodes(ask, self._routing.groups())
+        return [RecentView(*each) for each in sorted(chain.from_iterable(found))[-RECENT:]]
+
+    async def _serve_recent(self, groups: list[GroupId], schedule: str) -> Value:
+        """The id of a schedule's run ends with its time, so the last ids are the newest runs."""
+        self._routing.check_here(groups)
+        state = self._routing.state
+        ids = merge(*(runs.last_ids(state(each), f"{schedule}@") for each in groups), reverse=True)
+        found = (
+            runs.find(state(self._routing.group_of(each)), each) for each in islice(ids, RECENT)
+        )
+        return [[run.id, run.status] for run in found if run is not None]
 
     async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
         if node == self._routing.node:

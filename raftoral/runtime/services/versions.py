@@ -10,16 +10,16 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, cast
 
-from raftoral.errors import DefinitionRefused, RaftoralError, RunEnded, Unavailable
+from raftoral.errors import DefinitionRefused, RunEnded, Unavailable
 from raftoral.ids import MANAGEMENT, Index, NodeId, RunId
-from raftoral.machines import management, runs
+from raftoral.machines import runs
 from raftoral.machines.commands import SetStanding
 from raftoral.machines.listing import Filter
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Mapping
 
     from raftoral.ids import GroupId
     from raftoral.registry.loader import Loader
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 SHOWN: Final = 5
 GAPS_MAX: Final = 10
-ASK_S: Final = 2.0
 AGAIN_S: Final = 0.05
 
 
@@ -101,7 +100,7 @@ class Versions:
         """
         encoded: list[Value] = [replace(each, source="").encode() for each in definitions]
         found: list[dict[int, str]] = [{} for _ in definitions]
-        answers = await self._ask_all("definition.missing", self._serve_missing, [encoded])
+        answers = await self._routing.ask_all("definition.missing", self._serve_missing, [encoded])
         for node, answer in answers.items():
             for reasons, why in zip(found, answer, strict=True):
                 reasons[node] = str(why)
@@ -109,7 +108,7 @@ class Versions:
 
     async def gaps(self) -> dict[NodeId, list[str]]:
         """Return why nodes could not own new runs of some Python workflows; only nodes with a reason."""
-        found = await self._ask_all("definition.gaps", self._serve_gaps, [])
+        found = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
         return {node: [str(why) for why in reasons] for node, reasons in found.items() if reasons}
 
     async def _serve_gaps(self) -> Value:
@@ -120,27 +119,6 @@ class Versions:
             reasons = [self._loader.missing(each) for each in deployed if each.kind == "python"]
             self._gaps = index, [*filter(None, reasons)][:GAPS_MAX]
         return [*self._gaps[1]]
-
-    async def _ask_all(
-        self, method: str, here: Callable[..., Awaitable[Value]], body: list[Value]
-    ) -> dict[NodeId, list[Value]]:
-        """Return the lists that nodes answer with; without those that are silent or have an older release."""
-
-        async def ask(node: NodeId) -> Value:
-            if node == self._routing.node:
-                return await here(*body)
-            async with asyncio.timeout(ASK_S):
-                return await self._routing.call(node, method, body)
-
-        nodes = [each.id for each in management.nodes(self._routing.topology)]
-        answers = await asyncio.gather(*map(ask, nodes), return_exceptions=True)
-        found = {}
-        for node, answer in zip(nodes, answers, strict=True):
-            if isinstance(answer, list):
-                found[node] = answer
-            elif not isinstance(answer, (RaftoralError, TimeoutError)):
-                raise cast("BaseException", answer)
-        return found
 
     async def _serve_missing(self, encoded: list[Value]) -> Value:
         return [self._loader.missing(Definition.decode(cast("bytes", each))) for each in encoded]

@@ -1,0 +1,248 @@
+"""Serves `raftoral.console`: who may read a page, signing in, and the stream that keeps a page up to date.
+
+The rule it keeps: a page gets views only through `Console._read`, which hides what its caller may not see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+from weakref import WeakSet
+
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.routing import Route
+
+from raftoral.api import access, bodies, runs
+from raftoral.api.endpoints import named
+from raftoral.api.failures import answer_for, problem_of, status_of
+from raftoral.api.guard import host_of
+from raftoral.api.streams import Message, streamed
+from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
+from raftoral.runtime.services.rhx import write_rhx
+from raftoral.security.tokens import digest_of
+from raftoral.transport.addresses import is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from starlette.requests import Request
+
+    from raftoral.runtime.node import Node
+
+HEADERS: Final = {
+    "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cache-control": "no-store",
+}
+PAGES: Final = {
+    "/": "runs",
+    "/runs/{id}": "run",
+    "/workflows": "workflows",
+    "/workflows/{id}": "workflows",
+    "/schedules": "schedules",
+    "/cluster": "cluster",
+}
+STREAMS_MAX: Final = 100
+ANSWERS_KEPT: Final = 256
+READ_S: Final = 90.0
+_MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+
+
+@dataclass(frozen=True, slots=True)
+class SignIn:
+    """The token to keep in a cookie; none signs out."""
+
+    token: str = ""
+
+
+def routes(node: Node) -> list[Route]:
+    """Return the paths of the console."""
+    console = Console(node)
+    return [
+        *(Route(path, partial(console.page, name)) for path, name in PAGES.items()),
+        Route("/runs", _find),
+        Route("/runs/{id}/export", console.export),
+        Route("/static/{id}", console.asset),
+        Route("/session", console.sign_in, methods=["POST"]),
+    ]
+
+
+class Console:
+    """The pages of one node. Pages that are open share what they read, so many readers cost little more than one."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._answers: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
+        self._streams: WeakSet[Any] = WeakSet()
+        self._render: Any = None
+
+    async def _renderer(self) -> Any:
+        """Return `raftoral.console.render`. It is loaded in a thread, and only if somebody opens a page."""
+        self._render = self._render or await asyncio.to_thread(
+            import_module, "raftoral.console.render"
+        )
+        return self._render
+
+    async def page(self, name: str, request: Request) -> Response:
+        """Return a page or, to a script that asks for events, its stream."""
+        is_stream = request.headers.get("accept") == "text/event-stream"
+        try:
+            if not is_stream:
+                return HTMLResponse(await self._html(name, request, live=False), headers=HEADERS)
+            if sum(each.ag_frame is not None for each in self._streams) >= STREAMS_MAX:
+                return Response(status_code=204)  # The page asks every ten seconds instead.
+            self._streams.add(changes := self._changes(name, request))
+            return await streamed(changes, f"page {name}", runs.stopping(request), None)
+        except Exception as error:
+            status = status_of(error) if isinstance(error, RaftoralError) else 500
+            names = _around(request, live=False) | {
+                "status": status,
+                **problem_of(error, f"page {name}"),
+            }
+            response = HTMLResponse(
+                (await self._renderer()).html("problem", names), status, HEADERS
+            )
+            if isinstance(error, Unauthenticated) and access.cookie(request):
+                _set_cookie(request, response, "")
+            return response
+
+    async def _changes(self, name: str, request: Request) -> AsyncIterator[Message]:
+        """Yield the parts of a page that can change, at most once a second, while its token is valid."""
+        last, pause = "", 0.5
+        while True:
+            await asyncio.sleep(pause)
+            began = time.monotonic()
+            text = await self._html(name, request, live=True)
+            pause = max(
+                1, 3 * (time.monotonic() - began) * (name == "runs")
+            )  # A filter may be costly.
+            if text != last:
+                yield Message("page", last := text)
+
+    async def _html(self, name: str, request: Request, *, live: bool) -> str:
+        request.state.caller = await access.caller_of(self._node, request)
+        request.state.caller.require("read")
+        render, read = await self._renderer(), partial(self._read, request)
+        names = _around(request, live=live)
+        about = named(request) if request.path_params else ""
+        names |= await getattr(render.pages, name)(read, about, request.query_params)
+        with suppress(Unavailable, TimeoutError):
+            async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
+                names["nodes"] = (await read("status", keep_s=5)).nodes
+        return str(render.html(name, names))
+
+    async def _read(
+        self,
+        request: Request,
+        method: str,
+        *args: Any,
+        keep_s: float = 0,
+        of: object = None,
+        **kwargs: Any,
+    ) -> Any:
+        """See `raftoral.console.pages.Read`."""
+        caller: access.Caller = request.state.caller
+        caller.may_filter(kwargs.get("where", ""))
+        key, now = (method, args, *kwargs.items(), of), time.monotonic()
+        began, task = self._answers.pop(key, (now, None))
+        if (
+            not keep_s
+            or request.headers.get("x-raftoral-fresh")
+            or _is_old(task, now - began, keep_s)
+        ):
+            began, task = now, asyncio.create_task(self._timed(method, args, kwargs))
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        assert task is not None
+        if keep_s:
+            self._answers[key] = began, task
+            if len(self._answers) > ANSWERS_KEPT:
+                del self._answers[next(iter(self._answers))]
+        try:
+            return caller.sees((await (asyncio.shield(task) if keep_s else task))[0])
+        except RaftoralError as error:
+            raise caller.hears(error) from None
+
+    async def _timed(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
+        began = time.monotonic()
+        try:
+            async with asyncio.timeout(READ_S):
+                return await getattr(self._node, method)(*args, **kwargs), time.monotonic() - began
+        except TimeoutError:
+            raise LimitExceeded("this takes too long; choose a workflow or a status") from None
+
+    async def asset(self, request: Request) -> Response:
+        """Return the style sheet or a script. Pages ask for them with a digest, so browsers may keep them."""
+        name = named(request)
+        if (data := (await self._renderer()).assets().get(name)) is None:
+            return Response(status_code=404)
+        headers = HEADERS | {"cache-control": "max-age=3600"}
+        return Response(data, 200, headers, _MEDIA[name.rpartition(".")[2]])
+
+    async def export(self, request: Request) -> Response:
+        """Return a history as a file for the debugger."""
+        try:
+            (await access.caller_of(self._node, request)).require("read values")
+            data = write_rhx(await self._node.history(named(request)))
+        except RaftoralError as error:
+            return answer_for(error, "export")
+        return Response(data, 200, HEADERS, "application/octet-stream")
+
+    async def sign_in(self, request: Request) -> Response:
+        """Keep a valid token in a cookie that scripts cannot read."""
+        try:
+            if token := (await bodies.read_body(request, SignIn)).token.strip():
+                await self._node.check_token(digest_of(token))
+        except RaftoralError as error:
+            return answer_for(error, "sign in")
+        response = Response(b"{}", 200, HEADERS, "application/json")
+        _set_cookie(request, response, token)
+        return response
+
+
+def _is_old(task: asyncio.Task[tuple[object, float]] | None, age_s: float, keep_s: float) -> bool:
+    """An answer that was slow is kept longer, so that no open page keeps a node busy."""
+    if task is None or not task.done():
+        return task is None
+    return task.cancelled() or task.exception() is not None or age_s > keep_s + 5 * task.result()[1]
+
+
+async def _find(request: Request) -> Response:
+    run_id = quote(request.query_params.get("id", "").strip(), safe="")
+    return RedirectResponse(f"{_base(request)}/{run_id and 'runs/'}{run_id}", 303)
+
+
+def _base(request: Request) -> str:
+    return quote(request.scope.get("root_path", "")).rstrip("/")
+
+
+def _around(request: Request, *, live: bool) -> dict[str, Any]:
+    """Return what every page needs."""
+    return {
+        "base": _base(request),
+        "reader": getattr(request.state, "caller", None),
+        "query": {name: text for name, text in request.query_params.items() if name != "top"},
+        "now": time.time_ns() // 10**6,
+        "nodes": [],
+        "live": live,
+    }
+
+
+def _set_cookie(request: Request, response: Response, token: str) -> None:
+    is_local = is_loopback(host_of(request.headers.get("host", "")))
+    response.set_cookie(
+        access.cookie_name(request),
+        token,
+        max_age=None if token else 0,
+        path=_base(request) or "/",
+        secure=request.scope["scheme"] == "https" or not is_local,
+        httponly=True,
+        samesite="strict",
+    )

@@ -1,0 +1,99 @@
+"""`attention` and `top`: the first page of the console, for a terminal."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, TypeAlias
+
+import typer
+
+from raftoral.cli import render
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client
+from raftoral.errors import Unavailable
+from raftoral.runtime.why import cause_line, headline, took, why
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.client.clients import Client
+    from raftoral.runtime.views import AttentionView
+
+Table: TypeAlias = tuple[str, tuple[str, ...], list[tuple[str, ...]]]
+
+
+def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """List what needs a person, one line for each cause.
+
+    With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
+    """
+    with client(node) as http:
+        found = http.attention()
+    if as_json:
+        render.json(found)
+        return
+    title, columns, rows = _causes(found, len(found.causes))
+    print(title)
+    if rows:
+        render.table(columns, rows)
+
+
+def top(
+    where: Where = "",
+    every: Annotated[
+        float, typer.Option("--every", min=0.2, metavar="SECONDS", help="How often to look.")
+    ] = 2.0,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Watch the cluster, what needs a person and the newest runs.
+
+    Ctrl-C ends it. In a pipe it prints once.
+    """
+    with client(node) as http, suppress(KeyboardInterrupt):
+        render.watch(_screens(http, where, every))
+
+
+def _screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
+    yield (last := _screen(http, where))
+    while True:
+        time.sleep(every)
+        try:
+            yield (last := _screen(http, where))
+        except Unavailable as error:
+            yield [(f"What you see is old: {error}", (), []), *last]
+
+
+def _screen(http: Client, where: str) -> list[Table]:
+    cluster, runs = http.status(), http.list(limit=50, where=where)
+    totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
+    return [
+        (
+            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up",
+            ("severity", "what"),
+            [(each.severity, each.text) for each in cluster.warnings[:3]],
+        ),
+        _causes(http.attention(), 8),
+        (
+            f"Runs: {totals or 'none'}",
+            ("id", "workflow", "node", "where it stands"),
+            [(r.id, f"{r.name} v{r.version}", str(r.owner), why(r, _now()).line) for r in runs],
+        ),
+    ]
+
+
+def _causes(found: AttentionView, most: int) -> Table:
+    rows: list[tuple[str, ...]] = [
+        (
+            f"{c.runs:,}",
+            f"{c.workflow} v{c.version}",
+            c.examples[0],
+            took(_now() - c.since),
+            cause_line(c),
+        )
+        for c in found.causes[:most]
+    ]
+    return headline(found), ("runs", "workflow", "first", "since", "cause"), rows
+
+
+def _now() -> int:
+    return time.time_ns() // 10**6

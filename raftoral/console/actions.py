@@ -1,0 +1,199 @@
+"""What a person can do on a page: one request of the HTTP API, what it will do, and the command that does the same."""
+
+from __future__ import annotations
+
+import json
+from shlex import join
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
+
+from raftoral.runtime.why import plural
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.runtime.views import CauseView, RunView, ScheduleView
+
+BULK_MAX: Final = 1_000
+
+
+class Field(NamedTuple):
+    """An input of a form; its ``name`` is a path in the body. It has a text, JSON, or one of some ``choices``."""
+
+    name: str
+    label: str
+    is_text: bool = True
+    required: bool = True
+    example: str = ""
+    choices: tuple[tuple[str, str], ...] = ()
+
+
+class Action(NamedTuple):
+    """A POST to ``path`` that needs ``scope``.
+
+    ``once`` is the field of the body that makes a second press harmless. With ``each`` the path lists runs, and
+    that is asked of each of them.
+    """
+
+    label: str
+    effect: str
+    command: str
+    scope: str
+    path: str
+    body: Mapping[str, Any] = {}
+    fields: tuple[Field, ...] = ()
+    once: str = ""
+    each: str = ""
+
+
+_REASON: Final = (Field("reason", "Why? The reason is kept."),)
+_RETRY: Final = (
+    "goes on from the step that failed, with the same idempotency key. Steps that were compensated are done "
+    "again; the others stay done."
+)
+
+
+def segment(name: object) -> str:
+    """Return a name as one segment of a path."""
+    return quote(str(name), safe="")
+
+
+def _command(*words: object) -> str:
+    return join(["raftoral", *map(str, words)])
+
+
+def _verb(run_id: str, verb: str, scope: str, effect: str, *words: object) -> Action:
+    path = f"/v1/runs/{segment(run_id)}/{verb}"
+    return Action(verb.capitalize(), effect, _command(verb, run_id, *words), scope, path)
+
+
+def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
+    action = _verb(run_id, verb, "operate", effect, *words, "--reason", "WHY")
+    return action._replace(fields=_REASON, once="request")
+
+
+def first_aid(run: RunView) -> Action | None:
+    """Return what lets a run go on, if it has stopped."""
+    if run.ended and run.status != "completed":
+        return _verb(run.id, "retry", "act", f"It {_RETRY}")._replace(
+            body={"generation": run.generation}
+        )
+    if run.status == "paused" or (run.status == "parked" and run.owner):
+        effect = (
+            "It begins now, before its turn." if run.queue else "It goes on with its next step."
+        )
+        return _verb(run.id, "resume", "act", effect)._replace(once="request")
+    return None
+
+
+def of_run(run: RunView) -> Iterator[Action]:
+    """Yield the ways to stop a live run or one of its compensations."""
+    if run.ended:
+        return
+    if run.status != "paused":
+        yield _with_reason(
+            run.id, "pause", "No step begins until you resume it. Running steps finish."
+        )
+    for step in run.standing:
+        if step.path.startswith("undo/"):
+            effect = f"{step.name} is not tried any more. The run goes on as if it were done."
+            action = _with_reason(run.id, "skip", effect, step.path)
+            yield action._replace(label=f"Skip {step.path}", body={"step": step.path})
+    effect = "It stops at the step where it waits, cleans up and compensates."
+    # In a dialog, people press a plain "Cancel" to do nothing.
+    yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")
+    yield _with_reason(
+        run.id, "terminate", "It ends at once. None of its code runs, so nothing is compensated."
+    )
+
+
+def fork(run: RunView) -> Action:
+    """Return the fork of a run."""
+    effect = (
+        "A new run begins with the first events of this one, and really does all steps that follow."
+    )
+    fields = Field("position", "How many events", is_text=False), Field("id", "Id of the new run")
+    return _verb(run.id, "fork", "operate", effect, "--at", "N", "--id", "ID")._replace(
+        fields=fields
+    )
+
+
+def mail(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str], Action]:
+    """Return a form for each signal and update that a live run takes, by kind and name."""
+    found = {}
+    for kind in () if run.ended else ("signal", "update"):
+        waited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
+        for name, schema in (waited | schemas.get(f"{kind}s", {})).items():
+            effect = f"The run gets the {kind} {name}, once. You cannot take it back."
+            action = _verb(run.id, kind, "act", effect, name, "--payload", "JSON")
+            fields = _fields(schema, schemas.get("components", {}))
+            found[kind, name] = action._replace(
+                label=f"Send {name}",
+                path=f"{action.path}s/{segment(name)}",
+                body={} if any(each.name == "payload" for each in fields) else {"payload": {}},
+                fields=fields,
+                once="id",
+            )
+    return found
+
+
+def _fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
+    def plain(one: dict[str, Any]) -> Any:
+        kinds = [each for each in one.get("anyOf", ()) if each.get("type") != "null"]
+        one = kinds[0] if len(kinds) == 1 else one
+        return components.get(one.get("$ref", "").rpartition("/")[2], one)
+
+    whole = plain(schema)
+    if "properties" not in whole:
+        return (_field("payload", "value", whole, required=whole.get("type", "null") != "null"),)
+    return tuple(
+        _field(f"payload.{name}", name, plain(one), required=name in whole.get("required", ()))
+        for name, one in whole["properties"].items()
+    )
+
+
+def _field(name: str, label: str, schema: dict[str, Any], *, required: bool) -> Field:
+    kind = schema.get("type", "JSON")
+    choices = tuple((json.dumps(each), str(each)) for each in schema.get("enum", ()))
+    if kind == "boolean":
+        choices = ("true", "yes"), ("false", "no")
+    is_text = "string" in kind and not choices
+    example = schema.get("examples", [schema.get("format", "") if is_text else kind])[0]
+    return Field(name, label, is_text, required, str(example), choices)
+
+
+def of_cause(cause: CauseView) -> Action | None:
+    """Return the retry of the runs that failed for one cause."""
+    if cause.kind != "failed":
+        return None
+    number = min(cause.runs, BULK_MAX)
+    label = "Retry" if number == 1 else f"Retry {'all ' * (number == cause.runs)}{number:,}"
+    effect = f"{plural(number, 'run')} of {cause.workflow}. Each {_RETRY}"
+    path = f"/v1/runs?limit={number}&where={segment(cause.where)}"
+    return Action(
+        label, effect, _command("bulk", "retry", "--where", cause.where), "act", path, each="retry"
+    )
+
+
+def of_schedule(schedule: ScheduleView) -> list[Action]:
+    """Return "run now", and pause or resume."""
+
+    def verb(word: str, label: str, effect: str, **more: Any) -> Action:
+        path = f"/v1/schedules/{segment(schedule.id)}/{word}"
+        return Action(
+            label, effect, _command("schedules", word, schedule.id), "operate", path, **more
+        )
+
+    effect = f"A run of {schedule.spec.name} begins now, even if another one is running."
+    return [
+        verb("trigger", "Run now", effect, once="at"),
+        verb("resume", "Resume", "It starts runs again, from now on.", once="request")
+        if schedule.paused
+        else verb(
+            "pause",
+            "Pause",
+            "It starts no runs, and does not catch up later.",
+            once="request",
+            fields=_REASON,
+        ),
+    ]

@@ -1,0 +1,209 @@
+"""What each page shows: a function reads views and returns the names for the template of the same name."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from contextlib import suppress
+from difflib import unified_diff
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+
+from raftoral.console import actions
+from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable, UsageError
+from raftoral.runtime.services.calendars import Calendar
+from raftoral.runtime.why import Why, awaited, main_step, plural
+from raftoral.values import instant_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.runtime.views import ClusterView, DefinitionView, GroupView, ReplayView, RunView
+
+PAGE: Final = 50
+NEW_MAX: Final = 10
+LIVE: Final = ("running", "paused", "parked")
+
+Names: TypeAlias = "dict[str, Any]"
+Query: TypeAlias = "Mapping[str, str]"
+
+
+class Read(Protocol):
+    """Calls a method of `Node`, and returns its answer as the reader of the page may see it."""
+
+    async def __call__(
+        self, method: str, *args: Any, keep_s: float = 0, of: object = None, **kwargs: Any
+    ) -> Any:
+        """An answer that another page got ``keep_s`` seconds ago will do, if that one had the same ``of``."""
+
+
+async def runs(read: Read, _name: str, query: Query) -> Names:
+    """What needs a person, and one page of runs. A page that is open keeps its rows: those before ``top``."""
+    status, name, after = (query.get(each) or None for each in ("status", "workflow", "after"))
+    where, top = query.get("where", ""), _number(query, "top")
+    page: Names = {
+        "rows": [],
+        "new": 0,
+        "problem": "",
+        "attention": None,
+        "totals": Counter(),
+        "workflows": [],
+    }
+    try:
+        page["attention"] = await read("attention", keep_s=3)
+        counts = await read("count", "workflow", "version", "status", keep_s=3)
+        page["workflows"] = sorted({each.workflow for each in counts})
+        for each in counts:
+            page["totals"][each.status] += each.runs * (name in (None, each.workflow))
+    except (Unavailable, UsageError) as error:
+        page["unknown"] = str(error)
+    try:
+        edge = instant_of(top) if top else None
+        page["rows"] = await read(
+            "list",
+            status,
+            name,
+            PAGE,
+            after,
+            where=where,
+            started_before=edge,
+            keep_s=2 * bool(top),
+        )
+        if top and not after:
+            newest = await read("list", status, name, NEW_MAX, where=where, keep_s=2)
+            page["new"] = sum(each.started_at >= top for each in newest)
+    except (UsageError, Forbidden) as error:
+        page["problem"] = str(error)
+    return page | {"top": top or max((each.started_at + 1 for each in page["rows"]), default=0)}
+
+
+async def run(read: Read, name: str, query: Query) -> Names:
+    """Why one run is where it is, and its past. The answer does not depend on the replay."""
+    view: RunView = await read("show", name)
+    page: Names = {"run": view, "replay": None, "line": 0}
+    state, schemas = (view.started_at, view.version, view.generation, view.events), {}
+    try:
+        newest: ReplayView = await read("stops", name, keep_s=60, of=state)
+        at = _number(query, "at")
+        page["replay"] = await read("stops", name, at) if at else newest
+        page["line"], schemas = _line(view, newest), newest.workflow.schemas
+    except RaftoralError as error:
+        page["problem"] = str(error)
+    forms = actions.mail(view, schemas)
+    waits = {(each.kind, each.name): each.path for each in awaited(view.standing)}
+    page["answers"] = {path: forms.pop(key) for key, path in waits.items()}
+    return page | {"more": [*forms.values(), *actions.of_run(view)]}
+
+
+def _line(view: RunView, replay: ReplayView) -> int:
+    """Return the line of the stored source that explains a run; 0 if none does."""
+    name = main_step(view.standing).name if view.standing else None
+    branches = replay.stops[0].branches
+    places = [each.place for each in branches if each.asks.endswith(f" {name}")]
+    places += [each.place for each in branches[::-1]]
+    return int(places[0].partition(":")[0] or 0) if places and view.status != "completed" else 0
+
+
+async def workflows(read: Read, name: str, query: Query) -> Names:
+    """All workflows; of one its versions, where its runs stand, and what its deploy found and changed."""
+    versions: dict[str, list[DefinitionView]] = defaultdict(list)
+    for each in await read("definitions", keep_s=3):
+        versions[each.name].insert(0, each)
+    if not (name := name or next(iter(versions), "")):
+        return {"versions": {}}
+    number = _number(query, "version") or (versions[name][0].version if name in versions else None)
+    code = tuple(each.meaning_hash for each in versions.get(name, ()))
+    workflow = await read("describe", name, number, keep_s=60, of=code)
+    totals: Counter[tuple[str, int, str]] = Counter()
+    for each in await read("count", "workflow", "version", "status", keep_s=3):
+        for version in (each.version, 0):
+            totals[each.workflow, version, "live" if each.status in LIVE else "ended"] += each.runs
+    stands, causes = [], []
+    with suppress(UsageError):  # During an upgrade; the first page says so.
+        stands = await read("count", "workflow", "version", "step", keep_s=3)
+        causes = (await read("attention", keep_s=3)).causes
+    before = next((each.version for each in versions[name] if each.version < workflow.version), 0)
+    old = (await read("describe", name, before, keep_s=60, of=code)) if before else workflow
+    return {
+        "versions": versions,
+        "workflow": workflow,
+        "totals": totals,
+        "stands": [c for c in stands if (c.workflow, c.version) == (name, workflow.version)],
+        "causes": [c for c in causes if (c.workflow, c.version) == (name, workflow.version)],
+        "before": before,
+        "changes": [
+            *unified_diff(old.source.splitlines(), workflow.source.splitlines(), lineterm="")
+        ][2:],
+    }
+
+
+async def schedules(read: Read, _name: str, _query: Query) -> Names:
+    """All schedules, each with its rule in words."""
+    found = await read("schedules", keep_s=3)
+    return {"schedules": [(each, Calendar(each.spec.when).words()) for each in found]}
+
+
+async def cluster(read: Read, _name: str, query: Query) -> Names:
+    """Groups by nodes, and what happens if the nodes in ``dead`` die. Groups that are alike share a row."""
+    view: ClusterView = await read("status", keep_s=2)
+    dead = {each.id for each in view.nodes if str(each.id) in query.get("dead", "").split(",")}
+    rows: dict[object, list[GroupView]] = defaultdict(list)
+    for group in view.groups:
+        rows[group.id == 0, group.leader, *group.members, None, *group.learners].append(group)
+    return {
+        "cluster": view,
+        "dead": dead,
+        "verdict": verdict(view, dead),
+        "rows": [(groups, _behind(groups)) for groups in rows.values()],
+    }
+
+
+def _behind(groups: list[GroupView]) -> dict[int, int]:
+    nodes = [*groups[0].members, *groups[0].learners]
+    return dict(
+        zip(nodes, map(max, zip(*(each.behind for each in groups), strict=False)), strict=False)
+    )
+
+
+def verdict(view: ClusterView, dead: set[int]) -> Why:
+    """Return which nodes may still die, given that those in ``dead`` have."""
+    up = {each.id for each in view.nodes if each.alive} - dead
+
+    def stopped(alive: set[int]) -> int:
+        return sum(2 * len(alive & {*each.members}) <= len(each.members) for each in view.groups)
+
+    def names(nodes: set[int], word: str) -> str:
+        return f" {word} ".join(f"node {each}" for each in sorted(nodes))
+
+    without = names({each.id for each in view.nodes} - up, "and")
+    if number := stopped(up):
+        what = (
+            "everything stops"
+            if number == len(view.groups)
+            else f"{plural(number, 'group')} cannot go on"
+        )
+        then = "A group without a majority accepts and begins nothing. It goes on when its nodes are back with their disks."
+        return Why("failed", f"Without {without} {what}", "", then)
+    needed = {each for each in up if stopped(up - {each})}
+    spare = (
+        f"Work stops if {names(needed, 'or')} dies"
+        if needed
+        else f"Any one of the {len(up)} nodes may die"
+    )
+    if not without:
+        then = (
+            "Three nodes with disks survive the loss of one."
+            if needed
+            else "The others take over its runs."
+        )
+        return Why("parked" if needed else "completed", spare, "", then)
+    moved = sum(each.owned_runs for each in view.nodes if each.id in dead)
+    then = f"{plural(moved, 'run')} would get another owner, who repeats running steps with the same idempotency key. "
+    return Why(
+        "parked", f"Without {without} everything goes on", "", f"{then * bool(dead)}{spare}."
+    )
+
+
+def _number(query: Query, name: str) -> int:
+    text = query.get(name) or "0"
+    if not (text.isascii() and text.isdecimal() and len(text) < 15):
+        raise InvalidInput(f"{name} must be a whole number, not {text!r:.40}")
+    return int(text)

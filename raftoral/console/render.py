@@ -1,0 +1,85 @@
+"""Makes HTML from the names of a page. The only Jinja; it escapes all text but the picture, which is escaped already."""
+
+from __future__ import annotations
+
+from functools import cache, lru_cache
+from hashlib import sha256
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlencode
+
+import jinja2
+
+from raftoral.console import actions, pages
+from raftoral.lang.lexer import pieces
+from raftoral.runtime import why
+from raftoral.values import instant_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+_HERE: Final = Path(__file__).parent
+_PAINTED: Final = {"keyword": "k", "string": "s", "number": "n", "comment": "c"}
+
+
+@cache
+def assets() -> dict[str, bytes]:
+    """Return the style sheet, the icon and the scripts, by name."""
+    return {each.name: each.read_bytes() for each in sorted((_HERE / "static").iterdir())}
+
+
+def html(template: str, names: Mapping[str, Any]) -> str:
+    """Return a page. Beside its own names it needs ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``."""
+    return _environment().get_template(f"{template}.html").render(names, page=template)
+
+
+@cache
+def _environment() -> jinja2.Environment:
+    made = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(_HERE / "templates"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    made.filters |= {"segment": actions.segment, "took": why.took, "plural": why.plural}
+    made.filters |= {"number": "{:,}".format, "percent": "{:.2%}".format, "instant": instant_of}
+    made.globals.update(
+        words=why, actions=actions, pages=pages, painted=painted, bars=bars, address=address
+    )
+    made.globals["stamp"] = sha256(b"".join(assets().values())).hexdigest()[:8]
+    return made
+
+
+def address(query: Mapping[str, str], **changes: object) -> str:
+    """Return the query of a link that changes some filters, and begins at the first page."""
+    merged = {**query, "after": "", **changes}
+    return "?" + urlencode({name: value for name, value in merged.items() if value})
+
+
+def bars(columns: str) -> Iterator[tuple[int, int, str]]:
+    """Yield start, length and letter of each bar of a lane. In a short history each event has its own."""
+    at = 0
+    for letter, same in (
+        groupby(columns) if len(columns) > 40 else zip(columns, columns, strict=True)
+    ):
+        length = len([*same])
+        if letter != ".":
+            yield at, length, letter
+        at += length
+
+
+@lru_cache(32)
+def painted(source: str, kind: str) -> list[list[tuple[str, str]]]:
+    """Return the lines of a source, each as pieces with their classes."""
+    classes = [""] * len(source)
+    for start, text, meant, _ in pieces(source, python=kind == "python"):
+        classes[start : start + len(text)] = [_PAINTED.get(meant, "")] * len(text)
+    lines, at = [], 0
+    for line in source.rstrip("\n").split("\n"):
+        runs = groupby(range(at, at + len(line)), classes.__getitem__)
+        lines.append([(style, "".join(source[n] for n in span)) for style, span in runs])
+        at += len(line) + 1
+    return lines

@@ -1,0 +1,99 @@
+// Asks before a change, and sends forms to the HTTP API as JSON.
+"use strict";
+
+function say(text) {
+  $("#said").textContent = text;
+  $("#said").classList.add("on");
+  clearTimeout(say.timer);
+  say.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
+}
+
+// Returns the text of the answer; throws its message.
+async function call(url, body) {
+  const answer = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
+    .catch(() => { throw new Error("The node does not answer. It is safe to try again."); });
+  if (answer.ok) return answer.text();
+  throw new Error((await answer.json().catch(() => null))?.error?.message ?? `The answer was ${answer.status}.`);
+}
+
+(() => {
+  const dialog = $("#ask"), base = document.body.dataset.base;
+
+  // What a person types is sent as it is: JavaScript would round large and decimal numbers.
+  class Raw {
+    constructor(field) {
+      this.text = field.value;
+      try { JSON.parse(this.text); } catch { throw new Error(`${field.labels[0].innerText.trim()} must be a number or other JSON.`); }
+    }
+  }
+  const json = value => value instanceof Raw ? value.text : typeof value !== "object" ? JSON.stringify(value)
+    : `{${Object.entries(value).map(([name, one]) => `${JSON.stringify(name)}:${json(one)}`)}}`;
+
+  function bodyOf(form) {
+    const body = JSON.parse(form.dataset.body ?? "{}"), once = form.dataset.once;
+    // The mark stays with the form, so pressing twice is one request.
+    if (once) body[once] = form.mark ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
+    for (const field of $$("[data-name]", form).filter(one => one.value)) {
+      const [name, ...inner] = field.dataset.name.split("."), value = "text" in field.dataset ? field.value : new Raw(field);
+      if (inner.length) body[name][inner.join(".")] = value;
+      else body[name] = value;
+    }
+    return json(body);
+  }
+
+  async function each(form) {
+    form.runs ??= JSON.parse(await call(form.action)).runs;
+    const refused = [];
+    for (const [done, run] of form.runs.entries()) {
+      if (!dialog.open) return `Stopped after ${done} of ${form.runs.length} runs.`;
+      say(`${done} of ${form.runs.length} runs`);
+      await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ generation: run.generation }))
+        .catch(error => refused.push(`${run.id}: ${error.message}`));
+    }
+    if (refused.length) throw new Error(`${refused.length} of ${form.runs.length} were refused. ${refused[0]}`);
+    return `Done for ${form.runs.length} of ${form.runs.length}.`;
+  }
+
+  async function one(form) {
+    const text = await call(form.action, bodyOf(form)), answer = JSON.parse(text);
+    if (answer.answered === false) throw new Error("The run has not answered yet. Press again to go on waiting.");
+    if (answer.id) location = `${base}/runs/${encodeURIComponent(answer.id)}`;
+    return answer.answered ? `The run answered ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
+  }
+
+  async function send(form) {
+    if (!form.dataset.label) {
+      if (!isSecureContext) throw new Error("Signing in needs HTTPS, or localhost.");
+      await call(form.action, bodyOf(form));
+      return location.reload();
+    }
+    say(await (form.dataset.each ? each(form) : one(form)));
+    form.inert = true; // Its mark is used, so other values would not arrive.
+    dialog.close();
+    await live.refresh(true);
+  }
+
+  addEventListener("submit", async event => {
+    const form = event.target;
+    if (form.method !== "post") return;
+    event.preventDefault();
+    if (form.ariaBusy) return;
+    form.ariaBusy = "true";
+    $(".wrong", form).textContent = "";
+    await send(form).catch(error => { $(".wrong", form).textContent = error.message; });
+    form.ariaBusy = null;
+  });
+
+  addEventListener("click", event => {
+    const button = event.target.closest("[data-ask]");
+    $$(".menu[open]").forEach(menu => { menu.open = !button && menu.contains(event.target); });
+    if (event.target.closest("[data-close]")) dialog.close();
+    if (!button) return;
+    dialog.replaceChildren(button.nextElementSibling.content.cloneNode(true));
+    $$("[data-name=position]", dialog).forEach(field => { field.value = $("#at").value; });
+    dialog.showModal();
+  });
+
+  // A link from another site comes without the cookie. A reload by this page has it.
+  if ($("#sign-in") && performance.getEntriesByType("navigation")[0].type === "navigate") location.reload();
+})();

@@ -1,0 +1,179 @@
+// The picture with runs on it, and the slider that moves picture, steps, values and source.
+// All words come from the node, and are only ever set as text.
+"use strict";
+(() => {
+  const pane = $("#picture");
+  if (!pane) return;
+
+  function make(tag, attributes = {}, ...children) {
+    const isShape = ["svg", "g", "rect", "circle", "text"].includes(tag);
+    const made = isShape ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+    Object.entries(attributes).forEach(([name, value]) => made.setAttribute(name, value));
+    made.append(...children);
+    return made;
+  }
+
+  // ---------------------------------------------------------------- the picture
+  const svg = $("svg", pane) ?? make("svg"), width = svg.viewBox.baseVal?.width ?? 0;
+  Object.assign(svg.style, { minWidth: `${width * 0.72}px`, maxWidth: `${width * 1.1}px`, margin: "auto" });
+  const shapes = $$(".n", svg).map(element => ({
+    element, place: element.dataset.at.split(" ")[0], box: element.firstElementChild.getBBox(),
+    is: kind => element.classList.contains(kind),
+  }));
+  const badges = svg.appendChild(make("g")), tokens = svg.appendChild(make("g"));
+
+  function badge({ box }, labels) {
+    let right = box.x + box.width + 4;
+    for (const [text, kind] of labels) {
+      const wide = text.length * 6.5 + 11;
+      right -= wide + 2;
+      badges.append(make("g", { class: `badge ${kind}`, transform: `translate(${right} ${box.y - 12})` },
+        make("rect", { width: wide, height: 17, rx: 8.5 }), make("text", { x: wide / 2, y: 12.5 }, text)));
+    }
+  }
+
+  function reveal(box, top, left) {
+    if (top < box.scrollTop + 20 || top > box.scrollTop + box.clientHeight - 70) box.scrollTop = top - box.clientHeight / 2;
+    if (left < box.scrollLeft || left > box.scrollLeft + box.clientWidth - 120) box.scrollLeft = left - 30;
+  }
+
+  function draw(stop, reached, isOver, isParked) {
+    const holds = word => word[0] === "-" ? !holds(word.slice(1)) : reached[word] <= stop.position;
+    $$("[data-at]", svg).forEach(one => one.classList.toggle("on", one.dataset.at.split(" ").filter(Boolean).every(holds)));
+    badges.replaceChildren();
+    const here = [];
+    for (const shape of shapes) {
+      const [done, failed, again] = (shape.is("step") && !shape.is("arm") && stop.steps[shape.place]) || [0, 0, 0];
+      const count = number => number > 1 ? ` ${number.toLocaleString("en")}` : "";
+      badge(shape, [done && [`✓${count(done)}`, ""], failed && [`✕${count(failed)}`, "b"], again && [`↻ ${again}`, "w"]].filter(Boolean));
+      const branches = stop.branches.filter(one => one.place === shape.place.replace("!", ""));
+      const isEnd = isOver && shape.is("on") && (shape.place === "end" || (branches.length > 0 && (shape.is("stop") || failed > 0)));
+      const waits = branches.some(one => isParked || (shape.is("step") && one.asks));
+      const person = isParked || branches.some(one => one.asks.startsWith("signal"));
+      const broke = (failed > 0 && !done) || (isEnd && stop.mark === "failed");
+      Object.entries({ done: done > 0, broke, here: waits, person }).forEach(([name, on]) => shape.element.classList.toggle(name, on));
+      if (waits || isEnd) here.push([shape.box, isEnd ? (broke ? "b" : "g0") : person ? "person" : ""]);
+    }
+    while (tokens.children.length > here.length) tokens.lastChild.remove();
+    here.forEach(([box, kind], n) => {
+      const token = tokens.children[n] ?? tokens.appendChild(make("g", {}, make("circle", { class: "halo", r: 11 }), make("circle", { r: 7 })));
+      token.setAttribute("class", `token ${kind}`);
+      token.style.transform = `translate(${box.x}px, ${box.y + box.height / 2}px)`;
+    });
+    const scale = svg.clientWidth / width;
+    if (here.length) reveal(pane, here[0][0].y * scale, here[0][0].x * scale);
+  }
+
+  function showTotals() {
+    badges.replaceChildren();
+    const steps = shapes.filter(one => one.is("step")), nameOf = shape => shape.element.lastElementChild.textContent.split(" ")[0];
+    const sum = (key, value) => $$("#stands tr").reduce((all, row) => all + (row.dataset[key] === value ? +row.dataset.runs : 0), 0);
+    for (const shape of steps) {
+      // A failed run knows only the name of its activity, which may stand in two places.
+      const isUnique = nameOf(shape) && steps.filter(one => nameOf(one) === nameOf(shape)).length === 1;
+      const runs = sum("line", `${parseInt(shape.place)}`), failed = isUnique && sum("failed", nameOf(shape));
+      shape.element.classList.toggle("here", runs > 0);
+      badge(shape, [runs && [runs.toLocaleString("en"), "k"], failed && [`✕ ${failed.toLocaleString("en")}`, "b"]].filter(Boolean));
+    }
+  }
+  if ($("#stands")) {
+    document.addEventListener("live:stands", showTotals);
+    return showTotals();
+  }
+
+  // ---------------------------------------------------------------- the slider
+  const WINDOW = 50, REST_MS = 60;
+  const slider = $("#at"), url = $("#replay").dataset.stops;
+  let windows = new Map(), replay, resting, playing;
+
+  function showValues(stop) {
+    $("#values").replaceChildren(...stop.branches.flatMap((branch, n) => [
+      ...n && Object.keys(branch.values).length ? [make("dt", { class: "branch" }, `in ${branch.name}`)] : [],
+      ...Object.entries(branch.values).flatMap(([name, text]) => [
+        make("dt", {}, name),
+        make("dd", { class: branch.changed.includes(name) ? "new" : "" }, text, text.length > 200 && !stop.whole ? make("button", {}, "Show all") : ""),
+      ]),
+    ]));
+  }
+
+  function show(stop) {
+    const { events, axis } = $("#steps").dataset, isLast = stop.position === +events;
+    draw(stop, replay.reached, isLast && axis === events, isLast && $("#state").matches(".parked"));
+    showValues(stop);
+    $$("#source .cur").forEach(line => line.removeAttribute("class"));
+    for (const line of stop.branches.map(one => $(`#L${parseInt(one.place)}`)).filter(Boolean)) {
+      line.className = stop.mark ? "cur b" : "cur";
+      reveal($("#source"), line.offsetTop);
+    }
+    $$("#steps .now").forEach(line => ["x1", "x2"].forEach(x => line.setAttribute(x, `${isLast ? 100 : stop.position / axis * 100}%`)));
+    $("#told").replaceChildren(make("b", {}, stop.title), " ", stop.detail);
+    $("#told").title = slider.ariaValueText = `Event ${stop.position}: ${$("#told").textContent}`;
+    $("#clock").textContent = `${new Date(stop.at).toISOString().slice(11, 19)} ${stop.position}/${events}`;
+    $("#failure").hidden = !replay.failures.length;
+    $("#failure").textContent = replay.failures.includes(stop.position) && nextFailure() > stop.position ? "Next failure" : "First failure";
+    $("#ticks").replaceChildren(...replay.failures.map(at => make("rect", { x: `${(at - 1) / (events - 1) * 100}%`, width: 2, height: 5, class: "b" })));
+    $("#replay").dataset.shown = stop.position;
+  }
+
+  async function load(first) {
+    const mine = windows;
+    if (!mine.has(first)) mine.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
+    try {
+      const found = await mine.get(first), stop = found.stops.find(one => one.position === +slider.value);
+      if (mine !== windows || !stop) return; // The slider or the run has moved on.
+      replay = found;
+      show(stop);
+    } catch (error) {
+      mine.delete(first);
+      say(error.message);
+    }
+  }
+
+  // A window is fetched once the slider rests, so that dragging over 10,000 events asks for little.
+  function go(at, restMs = 0) {
+    slider.value = at;
+    const first = slider.value - (slider.value - 1) % WINDOW, isHere = windows.has(first);
+    if (isHere) load(first);
+    clearTimeout(resting);
+    resting = setTimeout(() => {
+      history.replaceState(null, "", slider.value === slider.max ? location.pathname : `?at=${slider.value}`);
+      if (!isHere) load(first);
+    }, restMs);
+  }
+
+  const nextFailure = () => replay.failures[replay.failures.indexOf(+slider.value) + 1] ?? replay.failures[0];
+  function play(on) {
+    clearInterval(playing);
+    Object.assign($("#play"), { textContent: on ? "❚❚" : "▶", ariaPressed: on });
+    if (on && slider.value === slider.max) go(1);
+    if (on) playing = setInterval(() => slider.value === slider.max ? play(false) : go(+slider.value + 1), 700);
+  }
+
+  slider.oninput = () => go(slider.value, REST_MS);
+  $("#play").onclick = () => play($("#play").ariaPressed !== "true");
+  $("#failure").onclick = () => go(nextFailure());
+  $$("[data-go]").forEach(button => { button.onclick = () => go(+slider.value + +button.dataset.go); });
+  addEventListener("click", ({ target, clientX }) => {
+    const axis = target.closest(".srow > svg")?.getBoundingClientRect();
+    if (axis) go(Math.ceil((clientX - axis.left) / axis.width * $("#steps").dataset.axis));
+    const reached = replay?.reached[target.closest("g.n")?.dataset.at.split(" ")[0]];
+    if (reached) go(reached);
+    if (target.matches("#values button")) {
+      call(`${url}?first=${slider.value}&whole=1`).then(text => {
+        const [stop] = JSON.parse(text).stops;
+        if (stop.position === +slider.value) showValues({ ...stop, whole: true });
+      }, error => say(error.message));
+    }
+  });
+  addEventListener("keydown", event => {
+    const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+    if (by && !event.altKey && !event.target.closest("input, select, dialog, [role=group]")) go(+slider.value + by, REST_MS);
+  });
+  document.addEventListener("live:steps", () => {
+    const follows = slider.value === slider.max;
+    windows = new Map();
+    slider.max = $("#steps").dataset.events;
+    go(follows ? slider.max : slider.value);
+  });
+  go(slider.value);
+})();

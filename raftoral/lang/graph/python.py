@@ -1,0 +1,96 @@
+"""What a picture of a Python workflow shows: the statements of its function that yield, decide or end.
+
+A helper that it calls with ``yield from`` is one step, and so is a group of branches.
+"""
+
+from __future__ import annotations
+
+import ast
+from dataclasses import replace
+from typing import Final
+
+from raftoral.lang.graph.flow import Choice, End, Flow, Frame, Guard, Kind, Node, Step, Way
+
+_EFFECTS: Final[dict[str, tuple[Kind, int]]] = {
+    "Compute": ("compute", 1),
+    "ReceiveSignal": ("await", 0),
+    "Update": ("await", 0),
+    "Sleep": ("sleep", 0),
+    "SleepUntil": ("sleep", 0),
+    "Callback": ("callback", 0),
+    "CallWorkflow": ("call", 1),
+    "StartWorkflow": ("start", 1),
+    "Checkpoint": ("checkpoint", 0),
+    "set": ("checkpoint", 0),
+    "Log": ("log", 0),
+}
+"""The kind of each effect, and which of its arguments names it."""
+
+
+def python_flow(source: str, first_line: int) -> tuple[Flow, str]:
+    """Return the flow and the parameters of the function in ``source``; `SyntaxError` if there is none."""
+    match ast.increment_lineno(ast.parse(source), first_line - 1).body:
+        case [ast.FunctionDef() as function]:
+            return _block(function.body), f"({ast.unparse(function.args)})"
+        case _:
+            raise SyntaxError("this is not one function")
+
+
+def _block(statements: list[ast.stmt]) -> Flow:
+    return tuple(
+        replace(node, place=node.place or f"{one.lineno}:0")
+        for one in statements
+        for node in _nodes(one)
+    )
+
+
+def _nodes(one: ast.stmt) -> Flow:
+    text = ast.unparse
+    match one:
+        case ast.If(test, body, otherwise):
+            ways = Way("yes", _block(body)), Way("no", _block(otherwise))
+            return *_steps(test), Choice(text(test), ways)
+        case ast.Match(subject, cases):
+            arms = tuple(Way(text(each.pattern), _block(each.body)) for each in cases)
+            return *_steps(subject), Choice(text(subject), arms)
+        case ast.While(test, body, otherwise):
+            inside = _block([ast.copy_location(ast.Expr(test), one), *body])
+            return Frame("loop", f"while {text(test)}", inside), *_block(otherwise)
+        case ast.For(target, items, body, otherwise):
+            loop = Frame("loop", f"for {text(target)} in {text(items)}", _block(body))
+            return *_steps(items), loop, *_block(otherwise)
+        case ast.Try(body, handlers, otherwise, final):
+            caught = (
+                Way(text(h.type) if h.type else "any error", _block(h.body)) for h in handlers
+            )
+            last = [Frame("finally", "finally", _block(final))] if final else []
+            return Guard(_block(body + otherwise), tuple(caught)), *last
+        case ast.With(_, body):
+            return _block(body)
+        case ast.Return(value):
+            steps = _steps(one)
+            return *steps, End("return", text(value) if value else "", place=f"{one.lineno}:0 end")
+        case ast.Raise(ast.Call(ast.Name("WorkflowFailed"), [error, *_]) | error):
+            return (End("fail", text(error).strip("'") if error else ""),)
+        case ast.Break() | ast.Continue():
+            return (End("break" if isinstance(one, ast.Break) else "continue", ""),)
+        case ast.FunctionDef() | ast.ClassDef():
+            return (Step("let", one.name),)
+        case _:
+            return _steps(one) or (Step("let", ""),)
+
+
+def _steps(tree: ast.AST) -> Flow:
+    yields = (each for each in ast.walk(tree) if isinstance(each, ast.Yield | ast.YieldFrom))
+    return tuple(_step(each.value) for each in yields if each.value is not None)
+
+
+def _step(effect: ast.expr) -> Node:
+    match effect:
+        case ast.Call(ast.Attribute(ast.Call() as inner)):  # An option, such as `.retry(3)`.
+            return _step(inner)
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name), given) if name in _EFFECTS:
+            kind, at = _EFFECTS[name]
+            return Step(kind, ast.unparse(given[at]).strip("'") if at < len(given) else "")
+        case _:
+            return Step("call", ast.unparse(effect))

@@ -1,0 +1,160 @@
+"""Why a run stands where it stands, in words. The command line and the console both take them from here."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.replay.text import short
+
+if TYPE_CHECKING:
+    from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
+
+FAILING_FROM: Final = 5
+"""From which attempt on a step that is still tried needs a person."""
+
+
+class Why(NamedTuple):
+    """The answer, what a run or a person has said (an error, a reason, a result), and what happens if nobody acts.
+
+    ``kind`` is that of a `CauseView`, or running, completed or ended.
+    """
+
+    kind: str
+    title: str
+    detail: str = ""
+    then: str = ""
+
+    @property
+    def line(self) -> str:
+        """The answer for a list."""
+        return _joined(self.title, self.detail)
+
+    def __str__(self) -> str:
+        return f"{self.line.removesuffix('.')}. {self.then}".strip()
+
+
+def why(run: RunView, now: int) -> Why:
+    """Return why a run is where it is; ``now`` is in milliseconds since 1970."""
+    if run.ended:
+        return _ended(run, f"{took(now - (run.ended_at or now))} ago")
+    if run.status == "parked" and not run.owner:
+        return Why("parked", "No node can run it", run.reason, "It goes on by itself once one can.")
+    if run.status == "parked":
+        then = "Nothing is undone. It waits until you correct its code, resume it or cancel it."
+        return Why("parked", "It is parked", run.reason, then)
+    if run.queue:
+        return Why(
+            "running", f"It waits in queue {run.queue}", "", "It begins when it is its turn."
+        )
+    if run.status == "paused":
+        return Why("paused", "It is paused", run.reason, "No step begins until you resume it.")
+    if run.reason or not run.standing:
+        return Why("running", "It is running", run.reason or run.waiting_for)
+    return _waiting(run.standing, now)
+
+
+def _ended(run: RunView, ago: str) -> Why:
+    if run.error is None:
+        result = "" if run.result is None else short(run.result, 200)
+        return Why("completed", "It completed", result, f"It ended {ago}.")
+    name, message = run.error.name, run.error.message
+    if run.status != "failed":
+        return Why("ended", f"It was {run.status}", message, f"It ended {ago}.")
+    message = message or (short(run.error.details, 200) if run.error.details else "")
+    if run.declared:
+        then = "The workflow declares this error, so nobody has to look."
+        return Why("ended", f"It ended with {name}", message, then)
+    title = "It failed"
+    for step in run.standing:
+        title = f"{step.name} failed" + (f" {step.attempt:,} times" if step.attempt > 1 else "")
+    then = f"It gave up {ago}, and stays failed until you retry it."
+    return Why("failed", title, _joined(name, message), then)
+
+
+def _waiting(steps: list[StandingView], now: int) -> Why:
+    if answers := awaited(steps):
+        names = " or ".join(dict.fromkeys(each.name for each in answers))
+        due = min((each.due for each in steps if each.due), default=0)
+        end = f"Without an answer it stops waiting in {took(due - now)}."
+        then = f"It has waited for {took(now - answers[0].since)}. {end if due else 'There is no time limit.'}"
+        return Why("waits", f"It waits for the signal {names}", "", then)
+    step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
+    since = f"The step began {took(now - step.since)} ago."
+    if step.error:
+        of = f" of {step.of:,}" if step.of else ""
+        when = f"begins in {took(step.due - now)}" if step.due > now else "is running"
+        title = f"Attempt {step.attempt:,}{of} of {step.name} {when}"
+        then = f"{since} It is tried again by itself."
+        kind = "failing" if failing(steps) else "running"
+        return Why(kind, title, _joined(step.error, step.message), then)
+    title = {
+        "compute": f"{step.name} {f'waits in queue {step.queue}' if step.queue else 'is running'}",
+        "call": f"It waits for a run of {step.name}",
+        "sleep": "It sleeps",
+    }.get(step.kind, f"It waits for the {step.kind} {step.name}")
+    beside = ", beside other steps" * (sum(each.kind in ("compute", "call") for each in steps) > 1)
+    end = f" It goes on in {took(step.due - now)} at the latest." * (step.due > now)
+    return Why("running", title + beside, "", since + end)
+
+
+def main_step(steps: list[StandingView]) -> StandingView:
+    """Return the step that a run is counted and found by: one that may need a person, else the oldest."""
+    return (failing(steps) or awaited(steps) or steps)[0]
+
+
+def awaited(steps: list[StandingView]) -> list[StandingView]:
+    """Return the signals that a run waits for, unless work of it is under way."""
+    is_busy = any(each.kind in ("compute", "call") for each in steps)
+    return [] if is_busy else [each for each in steps if each.kind == "signal"]
+
+
+def failing(steps: list[StandingView]) -> list[StandingView]:
+    """Return the steps that have failed often and are still tried."""
+    return [each for each in steps if each.error and each.attempt >= FAILING_FROM]
+
+
+def cause_line(cause: CauseView) -> str:
+    """Return in one line what some runs have in common."""
+    title = {
+        "failed": f"{cause.step or cause.workflow} failed",
+        "failing": f"{cause.step} keeps failing",
+        "waits": f"Waiting for the signal {cause.step}",
+    }.get(cause.kind, cause.kind.capitalize())
+    message = re.sub(
+        r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message
+    )  # The file's name is enough.
+    return _joined(title, cause.error, message)
+
+
+def headline(found: AttentionView) -> str:
+    """Return how much needs a person."""
+    number = len(found.causes)
+    if number < 2:
+        return f"{'1 thing' if number else 'Nothing'} needs a person"
+    return f"{'More than ' * found.more}{number} things need a person"
+
+
+def took(ms: int) -> str:
+    """Return milliseconds as people say them, such as ``312 ms`` or ``2 h 18 min``; less than 0 is 0."""
+    minutes = ms // 60_000
+    if ms < 60_000:
+        return f"{max(ms, 0)} ms" if ms < 1_000 else f"{ms // 1_000} s"
+    if minutes < 1_440:
+        return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+    return f"{minutes // 1_440:,} d {minutes // 60 % 24} h"
+
+
+def plural(number: int, noun: str) -> str:
+    """Return ``1 run`` or ``1,200 runs``."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def literal(value: object) -> str:
+    """Return a text or a number as a filter has it."""
+    return json.dumps(value, ensure_ascii=False).replace("{", r"\{").replace("}", r"\}")
+
+
+def _joined(*parts: str) -> str:
+    return ": ".join(filter(None, parts))

@@ -1,0 +1,168 @@
+"""The process that replays and draws for a node: ``python -m raftoral_repl.serving FD``.
+
+Owns the other end of `raftoral.runtime.services.replays`. It evaluates no expression and calls no activity. Python code
+comes only from the module that the node's own application has registered.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import os
+import queue
+import socket
+import sys
+import threading
+from collections import OrderedDict
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from functools import cached_property, reduce
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import pack_record, record_reader
+from raftoral.errors import UsageError
+from raftoral.lang.graph.flow import brief, flow_of, heading
+from raftoral.lang.graph.python import python_flow
+from raftoral.lang.graph.svg import Canvas, painted
+from raftoral.lang.inspecting import Inspector
+from raftoral.lang.source import Source
+from raftoral.lang.verify import decode
+from raftoral.registry.apps import load_file
+from raftoral.registry.definition import Definition, changes, declared_errors
+from raftoral.runtime.execution.workers import LENGTH, MAIN
+from raftoral.runtime.views import WorkflowView
+from raftoral_repl.python import PythonCode
+from raftoral_repl.rwf import RwfCode
+from raftoral_repl.timeline import Timeline
+
+if TYPE_CHECKING:
+    from raftoral_repl.code import Code
+
+RUNS_KEPT: Final = 16
+_MESSAGE: Final = record_reader(list[Any])
+
+
+@dataclass
+class Deployed:
+    """A version, and where the node's application has its function, if it is in Python."""
+
+    definition: Definition
+    schemas: dict[str, Any]
+    module: str
+    file: str
+    qualname: str
+    first_line: int
+
+    @cached_property
+    def code(self) -> Code | str:
+        """Its code, or why there is none."""
+        one = self.definition
+        try:
+            if one.kind == "rwf":
+                source = Source(decode(one.ir).path, one.source)
+                return RwfCode(Inspector(source, None, one.name, one.version))
+            code = PythonCode(reduce(getattr, self.qualname.split("."), self._imported()))
+        except (Exception, SystemExit) as error:  # Importing runs code of the application.
+            return f"Its code cannot be loaded: {error}"
+        changed = changes(one, code.definition)
+        return f"Its file has other code now: {changed}" if changed else code
+
+    def _imported(self) -> Any:
+        if not self.module or "<" in self.qualname:
+            raise UsageError("this node does not have it at the top level of a module")
+        if self.module != "__main__":
+            return importlib.import_module(self.module)
+        # A look at a page must not run somebody's script a second time.
+        tree = ast.parse(Path(self.file).read_bytes())
+        if not any(isinstance(n, ast.If) and "__main__" in ast.unparse(n.test) for n in tree.body):
+            raise UsageError('its script has no `if __name__ == "__main__":`')
+        return load_file(Path(self.file))
+
+    @cached_property
+    def view(self) -> WorkflowView:
+        """What people see of it."""
+        one, picture, canvas = self.definition, "", Canvas(for_page=True)
+        source, file = one.source, self.file
+        with suppress(UsageError, SyntaxError, RecursionError):
+            if one.kind == "python":
+                flow, inputs = python_flow(source, self.first_line)
+                picture = painted(canvas, brief(flow), str(one), inputs)
+            elif isinstance(self.code, RwfCode):
+                tree, text = self.code.inspector.workflow.node, self.code.inspector.source
+                source, file = text.text, text.path
+                picture = painted(canvas, brief(flow_of(tree, text)), *heading(tree, text))
+        head = one.name, one.version, one.kind, source, Path(file).name, self.first_line
+        return WorkflowView(*head, declared_errors(one), self.schemas, picture)
+
+
+@dataclass
+class _Run:
+    events: list[bytes] = field(default_factory=list)
+    times: list[int] = field(default_factory=list)
+    timeline: Timeline | None = None
+
+
+class Server:
+    """Has a method for each message; what it returns is the answer, unless that is None."""
+
+    def __init__(self) -> None:
+        self._deployed: dict[str, Deployed] = {}
+        self._runs: OrderedDict[tuple[Any, ...], _Run] = OrderedDict()
+        """The open one is the last."""
+
+    def path(self, folders: list[str]) -> None:
+        sys.path[:] = folders
+
+    def define(self, data: bytes, *more: Any) -> None:
+        definition = Definition.decode(data)
+        self._deployed[str(definition)] = Deployed(definition, *more)
+
+    def describe(self, name: str) -> Any:
+        return asdict(self._deployed[name].view)
+
+    def open(self, *key: Any) -> Any:
+        self._runs[key] = self._runs.pop(key, _Run())
+        if len(self._runs) > RUNS_KEPT:
+            self._runs.popitem(last=False)
+        return len(self._runs[key].events)
+
+    def extend(self, events: list[bytes], times: list[int]) -> Any:
+        key, run = self._runs.popitem()
+        self._runs[key] = _Run(run.events + events, run.times + times)
+        return len(self._runs[key].events)
+
+    def stops(self, first: int, last: int, whole: bool) -> Any:
+        (name, run_id, generation, _), run = next(reversed(self._runs.items()))
+        if run.timeline is None:
+            deployed = self._deployed[name]
+            run.timeline = Timeline(deployed.view, deployed.code, run_id, run.events, run.times)
+        return asdict(run.timeline.view(generation, first, last, whole=whole))
+
+
+def _read(connection: socket.socket, messages: queue.SimpleQueue[list[Any]]) -> None:
+    """Read in a thread, so that the process ends with its node also while code computes without end."""
+    try:
+        with connection.makefile("rb") as file:
+            while head := file.read(LENGTH.size):
+                messages.put(_MESSAGE(file.read(*LENGTH.unpack(head))))
+    finally:
+        os._exit(0)
+
+
+def main() -> None:
+    """Serve the connection whose number stands on the command line."""
+    os.nice(10)
+    sys.modules[MAIN] = sys.modules[__name__]  # With this, no node starts here.
+    connection, server = socket.socket(fileno=int(sys.argv[1])), Server()
+    messages: queue.SimpleQueue[list[Any]] = queue.SimpleQueue()
+    threading.Thread(target=_read, args=(connection, messages), daemon=True).start()
+    while True:
+        kind, *fields = messages.get()
+        if (answer := getattr(server, kind)(*fields)) is not None:
+            data = pack_record([answer])
+            connection.sendall(LENGTH.pack(len(data)) + data)
+
+
+if __name__ == "__main__":
+    main()

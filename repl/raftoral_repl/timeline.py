@@ -1,0 +1,263 @@
+"""A trace as the console shows it: one stop after each event, and one lane for each step.
+
+Without code there are still the events and the lanes, but no places and no variables.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import RaftoralError
+from raftoral.replay import history as h
+from raftoral.replay.failures import as_error
+from raftoral.replay.text import short
+from raftoral.replay.wording import describe, last_key, step_name
+from raftoral.runtime.execution.census import kind_of
+from raftoral.runtime.sealing import ENCRYPTED
+from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView
+from raftoral.runtime.why import took
+from raftoral_repl.trace import Trace, path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.ids import RunId
+    from raftoral.runtime.views import WorkflowView
+    from raftoral_repl.code import Code
+
+LETTERS: Final = 200
+COLUMNS: Final = 200
+LANES_MAX: Final = 60
+BRANCHES_MAX: Final = 12
+LABELS_MAX: Final = 30
+
+_ENDS: Final = (h.ActivityEnded, h.ChildEnded, h.CallbackEnded, h.UpdateAnswered)
+_DONE: Final = (*_ENDS, h.TimerFired, h.SignalReceived, h.ValueRecorded)
+_NO_STEPS: Final = (h.Logged, h.BranchesOpened, h.BranchesClosed)
+
+
+class Timeline:
+    """One history. A *position* is a number of events, so event ``n`` leads to position ``n + 1``."""
+
+    def __init__(
+        self,
+        workflow: WorkflowView,
+        code: Code | str,
+        run_id: RunId,
+        history: list[bytes],
+        times: list[int],
+    ) -> None:
+        """``code`` may be the reason why there is none."""
+        self._workflow, self._run_id, self._times = workflow, run_id, times
+        self._lines = range(
+            workflow.first_line, workflow.first_line + workflow.source.count("\n") + 1
+        )
+        self._events: list[Any] = [*map(h.decode, history)]
+        self._marks = [*map(_mark, self._events)]
+        self._trace, self._problem = self._traced(code, history)
+        self._reached: dict[str, int] = {}
+        self._steps = {
+            e.path: ("compute", step_name(e), "")
+            for e in self._events
+            if type(e) is h.ActivityEnded
+        }
+        """Kind, name and place for each path."""
+        self._open: list[tuple[int, int, int, str]] = []
+        """From and before which position each step is waited for, its statement and its path."""
+        if self._trace is not None:
+            self._index(self._trace)
+        self._tallies: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
+        """For each place the positions at which its step was done, failed, and was to be repeated."""
+        self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
+
+    def _traced(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str]:
+        if self._events[0].input == [ENCRYPTED]:
+            return None, "The run is encrypted, and this node does not have its keys"
+        if isinstance(code, str):
+            return None, code
+        try:
+            trace = Trace(code, self._run_id, history, LETTERS)
+        except (Exception, SystemExit) as error:  # The code is that of the application.
+            return None, f"The replay has failed: {type(error).__name__}: {error}"
+        return trace, "".join(f"The code leaves the history: {line}" for line in trace.problem[:1])
+
+    def _index(self, trace: Trace) -> None:
+        for at, stop in enumerate(trace.stops):
+            if stop.kind in ("statement", "raise"):
+                place = self._place(trace, at) + "!" * (stop.kind == "raise")
+                self._reached.setdefault(place, bisect_right(trace.event_stops, at))
+        has_ended = isinstance(self._events[-1], h.RunEnded)
+        if has_ended and self._events[-1].status == "completed":
+            self._reached["end"] = len(self._events)
+        for path, (at, wait) in trace.asked.items():
+            self._steps[path] = *kind_of(wait), self._place(trace, at)
+            over = trace.over_after.get(path, len(self._events) + (not has_ended))
+            if at >= 0 and self._steps[path][0] != "update":
+                self._open.append((trace.asked_after[path], over, at, path))
+
+    def _place(self, trace: Trace, at: int) -> str:
+        """Return the place of a stop in the workflow's own text; for one in a helper, that of the call."""
+        for stop in map(trace.stops.__getitem__, trace.stack(at) if at >= 0 else ()):
+            if stop.file == trace.code.file and stop.line in self._lines:
+                return f"{stop.line}:{stop.column}"
+        return ""
+
+    def _step(self, event: h.Event) -> tuple[str, str, str]:
+        path = path_of(event)
+        if isinstance(event, h.CellSet):
+            return "checkpoint", last_key(path), ""
+        return self._steps.get(path) or ("step", last_key(path), "")
+
+    # -------------------------------------------------------------- lanes
+    def _all_lanes(self) -> Iterator[LaneView]:
+        numbers: dict[tuple[str, str, str], list[int]] = defaultdict(list)
+        for number, event in enumerate(self._events):
+            if path_of(event) and not isinstance(event, _NO_STEPS):
+                step, mark = self._step(event), self._marks[number]
+                numbers[step].append(number)
+                if (mark or isinstance(event, _DONE)) and not event.path.startswith("undo/"):
+                    self._tallies[step[2]][("", "failed", "retry").index(mark)].append(number + 1)
+        still = {self._steps[path] for _, over, _, path in self._open if over > len(self._events)}
+        steps = dict.fromkeys([*numbers, *sorted(still)])
+        for step in sorted(steps, key=lambda each: each[0] != "checkpoint"):
+            yield self._lane(*step, numbers[step], is_open=step in still)
+
+    def _lane(
+        self, kind: str, name: str, place: str, numbers: list[int], *, is_open: bool
+    ) -> LaneView:
+        total = len(self._events)
+        columns = ["."] * min(total, COLUMNS)
+        for number in numbers:
+            at = number * len(columns) // total
+            fine = "o" if isinstance(self._events[number], (*_DONE, h.CellSet)) else "b"
+            letter = {"": fine, "retry": "r", "failed": "x"}[self._marks[number]]
+            columns[at] = max(columns[at], letter)
+        first = numbers[0] + 1 if numbers else total + 1
+        last = total + 1 if is_open else numbers[-1] + 1
+        labels, words = {}, ["under way" if kind == "compute" else "waiting"] * is_open
+        if kind == "checkpoint":
+            labels = {
+                str(n + 1): short(self._events[n].value, 40).strip("'")
+                for n in numbers[:LABELS_MAX]
+            }
+        elif numbers:
+            words = self._summary(numbers) + (words or [took(self._duration(numbers))])
+        return LaneView(name, kind, place, first, last, "".join(columns), ", ".join(words), labels)
+
+    def _summary(self, numbers: list[int]) -> list[str]:
+        marks = Counter(
+            self._marks[n] for n in numbers if self._marks[n] or isinstance(self._events[n], _DONE)
+        )
+        if marks[""] + marks["failed"] > 1:
+            return [f"{marks['']:,} done", *[f"{marks['failed']:,} failed"] * bool(marks["failed"])]
+        attempts = getattr(self._events[numbers[-1]], "attempts", 1)
+        return ["failed"] if marks["failed"] else [f"{attempts:,} attempts"] * (attempts > 1)
+
+    def _duration(self, numbers: list[int]) -> int:
+        asked = self._trace.asked_after if self._trace else {}
+        began = asked.get(self._events[numbers[0]].path, numbers[0])
+        return self._times[numbers[-1]] - self._times[max(0, began - 1)]
+
+    # -------------------------------------------------------------- stops
+    def view(self, generation: int, first: int, last: int, *, whole: bool) -> ReplayView:
+        """Return the stops at some positions; those behind the end are the end."""
+        total = len(self._events)
+        first, last = min(first, total), min(last, total)
+        near = [each for each in self._open if each[0] <= last and each[1] > first]
+        stops = [self._stop(at, near, whole and at == first) for at in range(first, last + 1)]
+        failures = [*islice((at for at, mark in enumerate(self._marks, 1) if mark), COLUMNS)]
+        head = self._run_id, generation, total, self._workflow
+        return ReplayView(*head, stops, self._lanes, self._reached, failures, self._problem)
+
+    def _stop(self, position: int, near: list[tuple[int, int, int, str]], whole: bool) -> StopView:
+        event, trace, branches = self._events[position - 1], self._trace, []
+        if trace is not None and position <= len(trace.event_stops):
+            waits = [(at, path) for since, over, at, path in near if since <= position < over]
+            branches = self._branches(trace, position, waits, whole)
+        steps = {
+            place: counts
+            for place, positions in self._tallies.items()
+            if any(counts := [bisect_right(each, position) for each in positions]) and place
+        }
+        title, detail = _told(event, self._step(event)[1])
+        at, mark = self._times[position - 1], self._marks[position - 1]
+        return StopView(position, at, title, detail[:1_000], mark, branches, steps)
+
+    def _branches(
+        self, trace: Trace, position: int, waits: list[tuple[int, str]], whole: bool
+    ) -> list[BranchView]:
+        """Return the workflow itself, and then each other step that is waited for."""
+        main, before = _main(trace, position), trace.stops[_main(trace, position - 1)].variables
+        if not waits and position == len(self._events) and trace.cause is not None:
+            waits = [(trace.stops[trace.cause].statement, "")]
+        own = next((each for each in waits if each[0] == main), None)
+        waits = [own or (main, ""), *(each for each in waits if each != own)][:BRANCHES_MAX]
+        texts = trace.visit(
+            [at for at, _ in waits] if whole else (), lambda scope: _whole(trace, scope)
+        )
+        found: list[BranchView] = []
+        for at, path in waits:
+            stop, full = trace.stops[at], texts.get(at)
+            known: Mapping[str, str] = (
+                stop.variables if full is None or isinstance(full, RaftoralError) else full
+            )
+            values = {k: v for k, v in known.items() if not found or found[0].values.get(k) != v}
+            changed = (
+                []
+                if found or position == 1
+                else [k for k, v in stop.variables.items() if before.get(k) != v]
+            )
+            asks = " ".join(self._steps[path][:2]) if path else ""
+            found.append(BranchView(stop.frame.name, self._place(trace, at), asks, values, changed))
+        return found
+
+
+def _main(trace: Trace, position: int) -> int:
+    """Return the statement at which the workflow itself stands after so many events."""
+    at = trace.event_stops[position] if position < len(trace.event_stops) else len(trace.stops)
+    thread = trace.threads[0]
+    count = bisect_right(thread.since, at)
+    return thread.stops[count - 1] if count else 0
+
+
+def _whole(trace: Trace, scope: Any) -> dict[str, str]:
+    return {name: trace.code.text(one) for name, one in trace.code.variables(scope).items()}
+
+
+def _mark(event: h.Event) -> str:
+    if isinstance(event, h.AttemptFailed):
+        return "retry"
+    has_failed = not getattr(event, "ok", True) or getattr(event, "status", "") == "failed"
+    return "failed" if has_failed else ""
+
+
+def _told(event: h.Event, name: str) -> tuple[str, str]:
+    """Return what happened, and apart from that what it says of the run's values."""
+    match event:
+        case h.RunStarted():
+            return "It began", short(event.input, LETTERS)
+        case h.CellSet():
+            return f"{name} was set", short(event.value, LETTERS)
+        case h.AttemptFailed():
+            return f"Attempt {event.attempt} of {name} failed", str(as_error(event.error))
+        case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():
+            if event.ok:
+                return f"{name} returned", short(event.value, LETTERS)
+            return f"{name} failed", str(as_error(event.value))
+        case h.TimerStarted() | h.TimerFired():
+            return (
+                f"The timer of {name} {'began' if type(event) is h.TimerStarted else 'ended'}",
+                "",
+            )
+        case h.SignalReceived():
+            return f"The signal {name} came", short(event.value, LETTERS)
+        case h.RunEnded("completed"):
+            return "It completed", short(event.value, LETTERS)
+        case h.RunEnded(status):
+            return f"It {'was ' * (status != 'failed')}{status}", str(as_error(event.value))
+        case _:
+            kind, _, rest = describe(event).partition(" ")
+            return kind, rest

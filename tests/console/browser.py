@@ -1,0 +1,304 @@
+"""The console in real Chromium, on three real nodes: `make browser`. The tests are one story, in their order."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from pathlib import Path
+from statistics import median
+from time import perf_counter
+from typing import TYPE_CHECKING, NamedTuple
+
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from raftoral import Client
+from raftoral.cli import main
+from raftoral.transport.unix import socket_of
+from tests.bench.processes import Cluster
+from tests.console import load, shop
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+pytestmark = pytest.mark.skipif(
+    not CHROMIUM, reason="there is no Chromium: apt-get install chromium"
+)
+
+SCREENS = Path(__file__).parents[2] / "build" / "screens"
+AUDIT = Path(__file__).with_name("audit.js").read_text()
+CONTROLS = {
+    "button",
+    "link",
+    "textbox",
+    "searchbox",
+    "combobox",
+    "slider",
+    "DisclosureTriangle",
+    "dialog",
+    "image",
+}
+PAGES = {
+    "runs": "/",
+    "run-failed": "/runs/o-7719",
+    "run-waiting": "/runs/o-7724",
+    "run-python": "/runs/p-1",
+    "run-branches": "/runs/f-1",
+    "run-race": "/runs/v-1",
+    "run-parked": "/runs/b-1",
+    "workflows": "/workflows/order?version=1",
+    "workflows-new": "/workflows/order",
+    "cluster": "/cluster?dead=2",
+    "schedules": "/schedules",
+}
+RUNS = int(os.environ.get("RUNS") or 0)
+expect.set_options(timeout=20_000)
+
+
+class Shop(NamedTuple):
+    """Three nodes, and a token with all scopes."""
+
+    nodes: Cluster
+    client: Client
+    token: str
+    down: Path
+
+
+@pytest.fixture(scope="module")
+def day(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    """The shop on nodes that trust nobody."""
+    folder = tmp_path_factory.mktemp("shop")
+    (down := folder / "down").touch()
+    environment = {"GATEWAY_DOWN": str(down), "RAFTORAL_TRUST": "none"}
+    with Cluster(folder, app=Path(shop.__file__), size=0, environment=environment) as made:
+        made.grow(3)
+        data = str(folder / "node-1")
+        with Client(f"unix:{socket_of(data)}") as client:
+            token = client.create_token("all", name="ann")
+            made.client.headers["authorization"] = f"Bearer {token}"
+            made.wait_full()
+            shop.fill(client)
+            new = shop.ORDER.replace("version 1", "version 2").replace(
+                "  try {", "  sleep 1ms\n  try {"
+            )
+            (folder / "order.rwf").write_text(new)
+            assert (
+                main(
+                    ["deploy", str(folder / "order.rwf"), "--node", data, "--note", "with a pause"]
+                )
+                == 0
+            )
+            yield Shop(made, client, token, down)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    """Chromium."""
+    with sync_playwright() as driver:
+        yield driver.chromium.launch(
+            executable_path=CHROMIUM, args=["--disable-gpu", "--disable-quic"]
+        )
+
+
+@pytest.fixture
+def page(browser: Browser, day: Shop) -> Iterator[Page]:
+    """A window at the first node, signed in by keyboard. After that, its console must stay empty."""
+    with browser.new_context(base_url=day.nodes.members[0].url, reduced_motion="reduce") as context:
+        page, errors = context.new_page(), []
+        sign_in(page, day.token)
+        page.on("console", lambda message: errors.append(message.text))
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        yield page
+        assert errors == []
+
+
+def sign_in(page: Page, token: str) -> None:
+    """Sign in at the first page."""
+    page.goto("/", wait_until="networkidle")
+    look(page, "sign-in")
+    page.keyboard.type(f"{token}\n")
+    expect(page.locator("h1")).to_contain_text("a person")
+
+
+def look(page: Page, name: str) -> None:
+    """Save a screenshot, and check width, contrast and the names of controls."""
+    page.screenshot(path=SCREENS / f"{name}.png", caret="initial")
+    tree = page.context.new_cdp_session(page).send("Accessibility.getFullAXTree")["nodes"]
+    controls = [each for each in tree if not each["ignored"] and each["role"]["value"] in CONTROLS]
+    assert controls
+    assert [each["role"] for each in controls if not each["name"]["value"].strip()] == [], name
+    assert page.evaluate(AUDIT) == [], name
+
+
+def visit(page: Page, path: str) -> None:
+    """Open a page, and wait for its replay."""
+    page.goto(path)
+    if path.startswith("/runs/"):
+        page.wait_for_selector("#replay[data-shown]")
+
+
+def tab_to(page: Page, words: str, keys: str = "\n") -> None:
+    """Press Tab until a control begins with these words, and type there."""
+    page.wait_for_load_state()
+    for _ in range(80):
+        page.keyboard.press("Tab")
+        name = page.evaluate(
+            "(e => e.ariaLabel ?? (e.labels?.[0] ?? e).textContent)(document.activeElement)"
+        )
+        if name.strip().startswith(words):
+            return page.keyboard.type(keys)
+    raise AssertionError(f"the keyboard does not reach {words}")
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("width", [1280, 390])
+def test_each_page(page: Page, width: int, scheme: str) -> None:
+    """With a dialog and a menu too."""
+    page.set_viewport_size({"width": width, "height": 1000 if width > 400 else 1400})
+    page.emulate_media(color_scheme=scheme)
+    for name, path in PAGES.items():
+        visit(page, path)
+        look(page, f"{name}-{width}-{scheme}")
+    visit(page, "/runs/o-7724")
+    tab_to(page, "More")
+    look(page, f"menu-{width}-{scheme}")
+    tab_to(page, "Cancel")
+    look(page, f"dialog-{width}-{scheme}")
+
+
+def test_the_audit_finds_what_is_wrong(page: Page) -> None:
+    """A pale and wide heading."""
+    page.evaluate(
+        "Object.assign(document.querySelector('.filters h2').style, {color: '#999', minWidth: '2000px'})"
+    )
+    assert len(page.evaluate(AUDIT)) == 2
+
+
+def test_runs_are_counted_on_the_picture(page: Page) -> None:
+    """One waits, and four have failed."""
+    visit(page, PAGES["workflows"])
+    expect(page.locator(".badge")).to_have_text(["1", "✕ 4"])
+
+
+def test_keyboard_why_it_failed_its_first_failure_and_retry(page: Page, day: Shop) -> None:
+    """The page follows the run to its end."""
+    tab_to(page, "o-7719")
+    expect(page.locator("#why")).to_contain_text("payments.charge failed 5 times")
+    expect(page.locator("#why")).to_contain_text("gateway answered 503")
+    page.wait_for_selector("#replay[data-shown]")
+    tab_to(page, "First failure")
+    expect(page.locator("#told")).to_contain_text("Attempt 1 of payments.charge failed")
+    expect(page.locator("#picture .here")).to_contain_text("payments.charge")
+    expect(page).to_have_url(re.compile(r"\?at=8$"))
+    for _ in range(4):
+        page.keyboard.press("ArrowLeft")
+    expect(page.locator("#values")).not_to_contain_text("reservation")
+    expect(page.locator("#source .cur")).to_contain_text("await approved")
+    day.down.unlink()
+    tab_to(page, "Retry")
+    expect(page.locator("dialog")).to_contain_text("raftoral retry o-7719")
+    assert day.client.show("o-7719").status == "failed"
+    tab_to(page, "Retry")
+    expect(page.locator("#why")).to_contain_text("It completed")
+    expect(page.locator("#people")).to_contain_text("ann: retry")
+    assert (
+        "(ann) from 127.0.0.1: 'POST /v1/runs/o-7719/retry': ok"
+        in day.nodes.members[0].log.read_text()
+    )
+
+
+def test_keyboard_approve(page: Page, day: Shop) -> None:
+    """What is typed outlasts updates of the page, and a large number arrives exactly."""
+    page.keyboard.type("/o-7724\n")
+    page.wait_for_selector("#replay[data-shown]")
+    tab_to(page, "by", "ann")
+    page.wait_for_timeout(2_000)
+    tab_to(page, "ok", "y")
+    tab_to(page, "Send approved", "\n\n")
+    expect(page.locator("#told")).to_contain_text("It completed")
+    assert len(day.client.show("o-7724").actions) == 1
+    visit(page, "/runs/v-1")
+    tab_to(page, "weight", "9007199254740993\n")
+    expect(page.locator("#why")).to_contain_text("9007199254740993")
+
+
+def test_rows_change_in_place_and_new_ones_wait(page: Page, day: Shop) -> None:
+    """After one button has retried all runs of a cause."""
+    page.get_by_role("button", name="Retry all 3").click()
+    page.locator("dialog .first").click()
+    expect(page.locator("#run-o-7723")).to_contain_text("It completed")
+    shop.order(day.client, "o-7730")
+    expect(page.locator("#new")).to_have_text("Show 1 new run")
+    expect(page.locator("#run-o-7730")).to_have_count(0)
+    page.locator("#new a").click()
+    expect(page.locator("#run-o-7730")).to_have_count(1)
+
+
+def test_the_other_actions(page: Page, day: Shop) -> None:
+    """A whole value, a fork, its end, and a schedule."""
+    visit(page, "/runs/p-1?at=2")
+    tab_to(page, "Show all")
+    expect(page.locator("#values")).to_contain_text("espresso machine")
+    tab_to(page, "Fork")
+    tab_to(page, "Id of", "p-2\n")
+    expect(page.locator("h1")).to_have_text("p-2")
+    tab_to(page, "More")
+    tab_to(page, "Terminate")
+    page.keyboard.type("a copy\n")
+    expect(page.locator("#why")).to_contain_text("a copy")
+    visit(page, "/schedules")
+    tab_to(page, "Run now")
+    tab_to(page, "Run now")
+    expect(page.get_by_role("img", name="completed")).to_have_count(2)
+
+
+def test_the_new_owner_appears_without_a_reload(page: Page, day: Shop) -> None:
+    """The owner gets kill -9; another node serves the page."""
+    runs = (day.client.start("vote").status() for _ in range(200))
+    run = next(each for each in runs if each.owner != 1)
+    visit(page, f"/runs/{run.id}")
+    expect(page.locator("#facts")).to_contain_text(f"runs on node {run.owner}")
+    page.evaluate("window.stayed = true")
+    (member := day.nodes.members[run.owner - 1]).kill()
+    began = perf_counter()
+    expect(page.locator("#facts")).to_contain_text(f"before on node {run.owner}")
+    print(f"\nthe new owner is on the page {perf_counter() - began:.1f} s after kill -9")
+    expect(page.locator("#facts")).to_contain_text(f"runs on node {day.client.show(run.id).owner}")
+    expect(page.locator("#health")).to_contain_text("2 of 3")
+    assert page.evaluate("window.stayed")
+    look(page, "new-owner")
+    member.start()
+    member.wait_ready(day.nodes.client)
+
+
+MOVE = """async at => {
+  const slider = document.querySelector("#at"), began = performance.now();
+  slider.value = at;
+  slider.dispatchEvent(new Event("input"));
+  do await new Promise(requestAnimationFrame); while (document.querySelector("#replay").dataset.shown != at);
+  return performance.now() - began;
+}"""
+
+
+@pytest.mark.skipif(not RUNS, reason="RUNS=0")
+@pytest.mark.timeout(3_600)
+def test_many_runs_and_a_long_history(page: Page, day: Shop) -> None:
+    """Print how fast pages are, and what ten people cost."""
+    page.goto("about:blank")
+    day.client.run("count", 9_998, id="long")
+    load.fill(day.client, RUNS)
+    print(
+        f"\n{day.client.count()[0].runs:,} runs, and a history of {day.client.show('long').events:,} events"
+    )
+    for path in ("/", "/", "/runs/long", "/runs/long"):
+        began = perf_counter()
+        visit(page, path)
+        print(f"page {path}: {1000 * (perf_counter() - began):.0f} ms")
+    for name, places in (("far", range(9_900, 0, -333)), ("by one event", range(5_000, 5_100))):
+        times = [page.evaluate(MOVE, at) for at in places]
+        print(f"slider, {name}: median {median(times):.0f} ms, slowest {max(times):.0f} ms")
+    look(page, "long")
+    page.goto("about:blank")
+    load.compare(day.nodes.members[0].url, day.token)

@@ -1,0 +1,333 @@
+"""The pages and their data on a real node, without a browser."""
+
+from __future__ import annotations
+
+import asyncio
+import html
+import re
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import httpx
+import pytest
+from starlette.applications import Starlette
+
+from raftoral import Client, InvalidInput, Node, Registry
+from raftoral.api import access, console
+from raftoral.cli import main
+from raftoral.cli.fitting import ended_histories
+from raftoral.console import pages, render
+from raftoral.errors import Unauthenticated
+from tests.bench.processes import Cluster, Member
+from tests.console import shop
+from tests.console.shop import FAILED, HOSTILE, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("console")]
+
+RUNS = ["o-7719", "o-7712", "o-7713", "o-7724", "p-1", "b-1", "s-214", "f-1", "v-1", "v-2"]
+PATHS = [
+    "/",
+    "/cluster?dead=1",
+    "/schedules",
+    "/workflows",
+    "/workflows/order",
+    *(f"/runs/{r}" for r in RUNS),
+]
+PAYLOADS = ["espresso", "4111-1111", "gateway", "bank says", "658.00", "cost centre", "t-o-7712"]
+
+
+class Shop(NamedTuple):
+    """A node, and clients of it that may do everything."""
+
+    member: Member
+    client: Client
+    web: httpx.Client
+
+    def signed_in(self, scopes: str, name: str = "") -> dict[str, str]:
+        """Return the header of a browser that has signed in with a new token."""
+        answer = self.web.post(
+            "/session", json={"token": self.client.create_token(scopes, name=name)}
+        )
+        self.web.cookies.clear()
+        assert "HttpOnly; Path=/; SameSite=strict" in answer.headers["set-cookie"]
+        return {"cookie": answer.headers["set-cookie"].partition(";")[0]}
+
+    def words(self, path: str) -> str:
+        """Return the text of a page."""
+        return " ".join(html.unescape(re.sub("<[^>]*>", " ", self.web.get(path).text)).split())
+
+
+@pytest.fixture(scope="module")
+def day(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    """The shop on one node with four groups."""
+    folder = tmp_path_factory.mktemp("shop")
+    environment = {"GATEWAY_DOWN": str(folder), "RAFTORAL_GROUPS": "4"}
+    with Cluster(folder, app=Path(shop.__file__), size=1, environment=environment) as made:
+        (member,) = made.members
+        with (
+            Client(member.url) as client,
+            httpx.Client(base_url=member.url, timeout=60, limits=httpx.Limits()) as web,
+        ):
+            shop.fill(client)
+            yield Shop(member, client, web)
+    assert "unexpectedly" not in member.log.read_text()
+
+
+def test_what_needs_a_person_has_one_row_for_each_cause(
+    day: Shop, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A declared error is none; the filter of each row finds its runs; the terminal has the same words."""
+    causes = day.client.attention().causes
+    assert [each.kind for each in causes] == [
+        "failed",
+        *["parked"] * 2,
+        "failing",
+        *["waits"] * 3,
+        "paused",
+    ]
+    assert sorted(causes[0].examples) == FAILED
+    for each in causes:
+        assert {run.id for run in day.client.list(where=each.where)} == {*each.examples}
+    line = "payments.charge failed: Unavailable: gateway answered 503"
+    assert line in day.words("/")
+    for command in ("attention", "top"):
+        assert main([command, "--node", day.member.url]) == 0
+        assert line in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("run", "title"),
+    [
+        ("o-7719", "payments.charge failed 5 times"),
+        ("o-7713", "It ended with CardDeclined"),
+        ("o-7724", "Without an answer it stops waiting in 23 h"),
+        ("v-1", "It waits for the signal yes or no"),
+        ("f-1", "of 50 of echo"),
+        ("b-1", "KeyError: 'espresso'"),
+        ("s-214", "No node can run it"),
+    ],
+)
+def test_page_and_command_say_why(
+    day: Shop, run: str, title: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """In the same words."""
+    main(["show", run, "--node", day.member.url])
+    assert title in re.findall(r"(?m)^why .*", capsys.readouterr().out)[0]
+    assert title in day.words(f"/runs/{run}")
+
+
+def test_a_stop_has_the_places_and_values_of_its_moment(day: Shop) -> None:
+    """In both languages, and for each open branch."""
+    replay = day.client.stops("o-7719", 1, 200)
+    failed = replay.stops[replay.failures[0] - 1]
+    assert failed.title == "Attempt 1 of payments.charge failed"
+    assert [(each.place, each.asks) for each in failed.branches] == [
+        ("41:5", "compute payments.charge")
+    ]
+    assert (failed.steps["41:5"], replay.stops[-1].steps["41:5"]) == ([0, 0, 1], [0, 1, 4])
+    statuses = [each.branches[0].values.get("status") for each in replay.stops]
+    assert statuses[:3] == [None, '"received"', '"waiting for approval"']
+    assert 'data-at="41:5"' in replay.workflow.picture
+    assert "46:5" not in replay.reached
+    assert [each.values["number"] for each in day.client.stops("f-1").stops[0].branches[1:]] == [
+        "-1",
+        "-2",
+    ]
+    short, whole = (day.client.stops("p-1", whole=each) for each in (False, True))
+    assert len(short.stops[0].branches[0].values["order"]) == 203
+    assert "espresso" in whole.stops[0].branches[0].values["order"]
+    assert f'"n step" data-at="{short.stops[0].branches[0].place}"' in short.workflow.picture
+    with pytest.raises(InvalidInput):
+        day.client.stops("p-1", 1, 201)
+
+
+def test_totals_find_their_step_in_the_picture_of_a_file_that_was_not_formatted(day: Shop) -> None:
+    """Both count the lines of the stored text."""
+    (found,) = [c for c in day.client.count("workflow", "version", "step") if c.workflow == "fan"]
+    assert re.search(f'"n step" data-at="{found.line}:', day.client.describe("fan").picture)
+
+
+def test_a_reader_sees_no_payload_and_changes_nothing(day: Shop) -> None:
+    """Not even just after somebody with all scopes has seen the same pages. Each form of those is refused."""
+    paths = [
+        *PATHS,
+        "/v1/attention",
+        "/runs/p-1/export",
+        *(f"/v1/runs/{r}/stops?first=1&last=99&whole=1" for r in RUNS),
+    ]
+    reader = day.signed_in("read")
+    answers = [(day.web.get(path), day.web.get(path, headers=reader)) for path in paths]
+    assert all(each.status_code == 200 for each, _ in answers)
+    assert [each.url.path for _, each in answers if each.status_code != 200] == ["/runs/p-1/export"]
+    full, hidden = ("".join(each.text for each in side) for side in zip(*answers, strict=True))
+    assert [each for each in PAYLOADS if each in hidden or each not in full] == []
+    forms = {*re.findall(r'method="post" action="(/v1/[^"?]*)"', full)}
+    assert len(forms) > 20
+    assert {day.web.post(path, json={}, headers=reader).status_code for path in forms} == {403}
+    assert 'action="/v1/' not in hidden
+    assert "needs the scope values" in day.web.get("/?where=cells.a==1", headers=reader).text
+    assert day.web.get("/", headers=day.signed_in("act")).status_code == 403
+
+
+def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
+    """So the policy needs no exception."""
+    shop.order(day.client, HOSTILE, HOSTILE)
+    day.client.wait(HOSTILE)
+    found = day.web.get("/runs", params={"id": HOSTILE}).headers["location"]
+    assert HOSTILE in day.words(found)
+    odd = [
+        "/runs/<img src=x",
+        "/?where=<img src=x",
+        "/?after=no&top=9",
+        "/runs/p-1?at=-1",
+        "/workflows/no",
+        "/?status=no",
+    ]
+    for path in (*PATHS, found, *odd):
+        answer = day.web.get(path)
+        assert answer.status_code < 500
+        assert not re.search(r"<img src=x|<style| style=|<script>", answer.text)
+        assert {*re.findall(r"-\w+ ([^;]*)", answer.headers["content-security-policy"])} == {
+            "'none'",
+            "'self'",
+        }
+    assert sum(map(len, render.assets().values())) < 60_000
+
+
+def test_an_action_is_done_once_and_has_a_name(day: Shop) -> None:
+    """In the run and in the audit log; a request cannot take the name of somebody else."""
+    ann = day.signed_in("read,act", "ann")
+    day.client.start("vote", id="v-3")
+    for _ in range(2):
+        day.web.post(
+            "/v1/runs/v-3/signals/no", json={"id": "x", "payload": {}, "by": "mo"}, headers=ann
+        )
+    day.client.wait("v-3")
+    assert [(each.by, each.what) for each in day.client.show("v-3").actions] == [
+        ("ann for mo", "signal no")
+    ]
+    assert "(ann) from 127.0.0.1: 'POST /v1/runs/v-3/signals/no': ok" in day.member.log.read_text()
+
+
+def test_a_stream_ends_with_its_token_and_streams_are_limited(day: Shop) -> None:
+    """The page that is one too many is told to ask from time to time."""
+    events = {"accept": "text/event-stream"}
+    reader = day.signed_in("read")
+    with day.web.stream("GET", "/cluster", headers=events | reader) as stream:
+        day.client.revoke_token(reader["cookie"].partition("=")[2])
+        assert b"unauthenticated" in stream.read()
+
+    async def many() -> list[int]:
+        async with httpx.AsyncClient(headers=events, limits=httpx.Limits(), timeout=30) as web:
+            asked = web.build_request("GET", f"{day.member.url}/cluster")
+            first = await asyncio.gather(
+                *(web.send(asked, stream=True) for _ in range(console.STREAMS_MAX))
+            )
+            return [each.status_code for each in (*first, await web.send(asked, stream=True))]
+
+    assert asyncio.run(many())[-2:] == [200, 204]
+
+    def is_free() -> bool:
+        with day.web.stream("GET", "/cluster", headers=events) as stream:
+            return stream.status_code == 200
+
+    until(is_free)
+
+
+def test_a_list_can_be_followed(day: Shop) -> None:
+    """The next page comes when a run fits. The stream ends with its token, also if nothing changes."""
+    reader = Client(day.member.url, token=(token := day.client.create_token("read")))
+    changes = reader.changes(where='id == "c-1" and status == "completed"')
+    assert next(changes) == []
+    day.client.start("count", 1, id="c-1")
+    assert [each.id for each in next(changes)] == ["c-1"]
+    day.client.revoke_token(token)
+    with reader, pytest.raises(Unauthenticated):
+        next(changes)
+
+
+def test_a_schedule_has_its_last_seven_runs(day: Shop) -> None:
+    """From all groups."""
+    ids = day.client.backfill_schedule(
+        "nightly", *(datetime(2020, 1, n, tzinfo=UTC) for n in (1, 12))
+    )
+    until(lambda: [each.id for each in day.client.schedules()[0].recent][:-1] == ids[-6:])
+    assert "At 03:00 every day" in day.words("/schedules")
+
+
+def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> None:
+    """Also when the version retires."""
+    file = tmp_path / "order.rwf"
+    file.write_text(
+        shop.ORDER.replace("version 1", "version 2").replace("  try {", "  sleep 1s\n  try {")
+    )
+    assert main(["deploy", str(file), "--node", day.member.url]) == 0
+    day.client.set_version("order", 1, "active")
+    page = day.web.get("/workflows/order", headers={"x-raftoral-fresh": "1"}).text
+    assert re.search(r"live: 1 run .* o-7724: fits", page)
+    assert re.search(r"ended: .* not fit", page)
+    assert "+  sleep 1s" in page
+    view = replace(
+        day.client.definitions()[0],
+        check="live: 1 run: does not fit: 4111\n1111\nended: 2 runs: fit",
+    )
+    assert access._without_values(view).check == "live: 1 run: does not fit\nended: 2 runs: fit"
+
+
+def test_a_deploy_needs_no_values_for_runs_that_have_ended(day: Shop) -> None:
+    """They are only replayed for information."""
+    assert [*ended_histories(day.client, "order")]
+    with Client(day.member.url, token=day.client.create_token("read,operate")) as pipeline:
+        assert [*ended_histories(pipeline, "order")] == []
+
+
+def test_the_verdict_says_who_may_still_die(day: Shop) -> None:
+    """For one node and for three."""
+    one = day.client.status()
+    assert all(each.behind == [0] for each in one.groups)
+    assert pages.verdict(one, set()).title == "Work stops if node 1 dies"
+    nodes = [replace(one.nodes[0], id=n) for n in (1, 2, 3)]
+    three = replace(one, nodes=nodes, groups=[replace(g, members=[1, 2, 3]) for g in one.groups])
+    assert [pages.verdict(three, dead).title for dead in (set(), {1}, {1, 2})] == [
+        "Any one of the 3 nodes may die",
+        "Without node 1 everything goes on",
+        "Without node 1 and node 2 everything stops",
+    ]
+
+
+def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
+    """Links and the cookie stay under its path, other origins get nothing, and a lost replay process is replaced."""
+    main(["keys", "create", keys := str(tmp_path / "keys.json")])
+
+    async def story() -> None:
+        app = Starlette()
+        async with (
+            Node(Registry(activities=[shop.echo]), listen="127.0.0.1:0", encryption=keys) as node,
+            httpx.AsyncClient(
+                transport=httpx.ASGITransport(app), base_url="https://shop.test"
+            ) as web,
+        ):
+            app.mount("/ops", node.asgi())
+            await node.deploy(shop.MORE)
+            await node.run("count", 7, id="c")
+            assert (await web.post("/ops/session", json={"token": "no"})).status_code == 401
+            assert "Sign in" in (await web.get("/ops/runs/c")).text
+            signed = await web.post("/ops/session", json={"token": await node.create_token("all")})
+            assert "Path=/ops; SameSite=strict; Secure" in signed.headers["set-cookie"]
+            page = (await web.get("/ops/runs/c")).text
+            assert "<dt>total</dt><dd>21</dd>" in page
+            assert not re.search(r'="/(?!ops[/"])', page)
+            assert (
+                await web.get("/ops/v1/runs", headers={"sec-fetch-site": "same-site"})
+            ).status_code == 401
+            process = node._engine.services.replays._process._process
+            process.kill()
+            process.wait()
+            assert (await node.stops("c")).events == 9
+
+    asyncio.run(story())
