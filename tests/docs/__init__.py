@@ -1,0 +1,1 @@
+"""Builds the site of the documents, and runs their code blocks."""

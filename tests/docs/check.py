@@ -1,0 +1,162 @@
+"""Runs the code blocks of README and `docs/`: ``python -m tests.docs.check [PAGE...]``.
+
+A page is one session of bash in a new folder. Its Python blocks are one program, and a block with a ``title`` is saved
+as that file. A command must succeed and print the lines that stand under it, where ``...`` is anything. Blocks of ``text``
+are output, not code. Comments before a block say ``before: COMMAND``, ``run by TEST`` or ``not run: WHY``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+_BLOCK = re.compile(r'^((?:<!--[^\n]*\n)*)```(\w*)(?: title="(.*?)")?\n(.*?)^```', re.M | re.S)
+
+
+class Block(NamedTuple):
+    """A code block with the comments before it."""
+
+    comments: str
+    language: str
+    title: str
+    text: str
+
+    def said(self, word: str) -> list[str]:
+        """Return the rest of the comments that begin with a word."""
+        return re.findall(rf"<!-- {word} (.*) -->", self.comments)
+
+    def commands(self) -> list[list[str]]:
+        """Return each command, followed by the lines that it prints."""
+        return [
+            each.splitlines() for each in re.split(r"(?m)^\$ ", self.text.replace("\\\n", ""))[1:]
+        ]
+
+
+def blocks_of(page: Path) -> list[Block]:
+    """Return the blocks of a page that are code."""
+    return [Block(*each) for each in _BLOCK.findall(page.read_text()) if each[1] != "text"]
+
+
+class Shell:
+    """One bash with its jobs."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._count = folder, 0
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.bash = subprocess.Popen(
+            ["bash"],
+            stdin=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            cwd=folder,
+            env={**os.environ, "PATH": path},
+            bufsize=0,
+            process_group=0,
+        )
+
+    def _once(self, command: str) -> str:
+        self._count += 1
+        out, code = (self._folder / f".{self._count}.{end}" for end in ("out", "code"))
+        assert self.bash.stdin is not None
+        self.bash.stdin.write(
+            f"{{ {command}\n}} </dev/null >{out} 2>&1; echo $? >{code}\n".encode()
+        )
+        is_node = command.startswith("raftoral start")
+        has_ended = _soon(
+            lambda: (
+                code.exists()
+                and code.read_text()
+                and (not is_node or "serves peers" in out.read_text())
+            )
+        )
+        if not has_ended or int(code.read_text()):
+            raise AssertionError(f"$ {command}\n{out.read_text()}")
+        return out.read_text()
+
+    def run(self, command: str, *expected: str) -> None:
+        """Run a command. One that only looks is repeated for a while, since a reader is slower than this."""
+        patterns = [re.escape(" ".join(line.split())).replace(r"\.\.\.", ".*") for line in expected]
+        for _ in range(10 if re.match("raftoral (show|attention)", command) else 1):
+            printed = re.sub(" +", " ", self._once(command))
+            if all(re.search(f"(?m)^{each}$", printed) for each in patterns):
+                return
+        raise AssertionError(f"$ {command}\n{printed}\nlacks {expected}")
+
+
+def _soon(holds: Callable[[], object]) -> bool:
+    until = time.monotonic() + 90
+    while not holds() and time.monotonic() < until:
+        time.sleep(0.02)
+    return bool(holds())
+
+
+def run_page(blocks: list[Block], folder: Path) -> None:
+    """Run the blocks of one page; `AssertionError` has the command that failed."""
+    shutil.copytree(ROOT / "workflows", folder / "workflows")
+    shell, program = Shell(folder), []
+    try:
+        for block in blocks:
+            for command in block.said("before:"):
+                shell.run(command)
+            if block.title:
+                (folder / block.title).write_text(block.text)
+                shell.run(
+                    f"{'python' if block.language == 'python' else 'raftoral check'} {block.title}"
+                )
+            elif block.language == "python":
+                program.append(block.text)
+            else:
+                assert block.language == "console", f"say why this is not run:\n{block.text}"
+                for lines in block.commands():
+                    shell.run(*lines)
+        if program:
+            (folder / "page.py").write_text("\n\n".join(program))
+            shell.run("python page.py")
+    finally:
+        os.killpg(shell.bash.pid, signal.SIGKILL)
+        shell.bash.communicate()
+
+
+def main() -> int:
+    """Check the pages, and return the exit code."""
+    count: Counter[str] = Counter()
+    tests: list[str] = []
+    for page in [*map(Path, sys.argv[1:])] or PAGES:
+        blocks = blocks_of(page)
+        tests += [test for each in blocks for test in each.said("run by")]
+        for reason in (reason for each in blocks for reason in each.said("not run:")):
+            count["left"] += 1
+            print(f"{page.name}: not run: {reason}")
+        if own := [each for each in blocks if not (each.said("run by") or each.said("not run:"))]:
+            with TemporaryDirectory() as folder:
+                try:
+                    run_page(own, Path(folder))
+                    count["ran"] += len(own)
+                except AssertionError as error:
+                    count["failed"] += 1
+                    print(f"{page.name}: FAILED\n{error}", flush=True)
+    if tests:
+        count["failed"] += subprocess.call(
+            [sys.executable, "-m", "pytest", "-q", *sorted({*tests})], cwd=ROOT
+        )
+    print(
+        f"{count['ran']} blocks ran here and {len(tests)} in tests, {count['left']} say why not, {count['failed']} failures"
+    )
+    return int(count["failed"] > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,45 @@
+"""What can be checked of the documents without running them; `make docs-check` does that."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.docs.check import PAGES, ROOT, Block, blocks_of, run_page
+from tests.docs.site import all_commands
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def test_every_command_and_option_exists() -> None:
+    """Also in the blocks that are not run."""
+    known = {
+        words: {o for p in command.params for o in p.opts} for words, command in all_commands()
+    }
+    lines = [each[0] for page in PAGES for block in blocks_of(page) for each in block.commands()]
+    lines = [line.partition(" #")[0] for line in lines if line.startswith("raftoral ")]
+    assert len(lines) > 50
+    for line in lines:
+        words = max((each for each in known if f"{line} ".startswith(f"{each} ")), key=len)
+        assert {*re.findall(r" (--[\w-]+)", line)} <= known[words], line
+
+
+def test_every_link_leads_somewhere_and_every_page_is_in_the_site() -> None:
+    """Relative links are files of the repository."""
+    for page in PAGES:
+        assert f'"{page.relative_to(ROOT)}"' in (ROOT / "docs/zensical.toml").read_text()
+        for target in re.findall(r"\]\((?!http)([\w./-]+)[#)]", page.read_text()):
+            assert (page.parent / target).exists(), (page, target)
+
+
+@pytest.mark.parametrize(
+    ("language", "text"),
+    [("console", "$ false"), ("console", "$ echo a\nb"), ("python", "1/0"), ("yaml", "")],
+)
+def test_a_wrong_block_fails_the_check(language: str, text: str, tmp_path: Path) -> None:
+    """A failure, other output, or code that nothing runs."""
+    with pytest.raises(AssertionError):
+        run_page([Block("", language, "", text)], tmp_path)
