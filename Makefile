@@ -14,7 +14,7 @@ RUNS   ?= 100000
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak fuzz fuzz-api chaos scale endure netns rewrite golden clean install
+.PHONY: help demo demo-agent test test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos scale endure netns rewrite golden clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -78,6 +78,14 @@ mutants: $(STAMP) ## planted bugs: does the simulator catch each?
 
 soak: $(STAMP)   ## simulated clusters for MINUTES=20; LAYER=workflows or groups: whole nodes
 	@$(BIN)/python -m tests.sim --minutes $(MINUTES) $(if $(LAYER),--layer $(LAYER))
+
+mistakes: $(STAMP) ## how many typical mistakes get the report of a good teacher
+	@$(BIN)/python -m tests.lang.mistakes
+
+vscode:          ## pack the extension for VS Code as build/raftoral.vsix (needs npm)
+	@command -v npm >/dev/null || { echo "this needs npm, which comes with Node.js"; exit 1; }
+	rm -rf build/vscode && mkdir -p build && cp -r grammar/editors/vscode build/ && cp LICENSE build/vscode/
+	cd build/vscode && npm install --silent --ignore-scripts && npx vsce package --allow-missing-repository --out ../raftoral.vsix
 
 fuzz: $(STAMP)   ## programs of the language by chance: make fuzz MINUTES=10; LAYER=runs: whole runs
 	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs,tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))

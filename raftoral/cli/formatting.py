@@ -31,6 +31,7 @@ def fmt(
     """
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.format import format_source
+    from raftoral.lang.parse import explained
     from raftoral.lang.render import render_all
 
     broken = 0
@@ -40,8 +41,10 @@ def fmt(
         diagnostics = Diagnostics()
         clean = source.clean()
         text = format_source(clean, diagnostics)
-        if text is None:
-            print(render_all(diagnostics.all(), clean), file=sys.stderr, end="")
+        # A line that is not finished may parse together with the next one. Joining them would hide that.
+        reports = diagnostics.all() if text in (None, source.text) else explained(clean).reports
+        if text is None or reports:
+            print(render_all(reports, clean), file=sys.stderr, end="")
             broken += 1
             continue
         if text != source.text:

@@ -14,11 +14,13 @@ from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import ast, grammar
 from raftoral.lang.builtins import NAMES
-from raftoral.lang.parse import TEXT_BYTES_MAX
-from raftoral.lang.read import read
+from raftoral.lang.definitions import Field, Shape
+from raftoral.lang.diagnostics import Diagnostics
+from raftoral.lang.parse import TEXT_BYTES_MAX, bounded, explained
+from raftoral.lang.read import checked, read
 from raftoral.lang.source import Source, Span
 from raftoral.lang.symbols import Index, Symbol
-from raftoral.lang.types import BUILT_IN, NEVER, outcome_cases
+from raftoral.lang.types import BUILT_IN, show
 from raftoral.lang.words import CLAUSES, CONTROL, DEFINITIONS, EFFECTS
 
 if TYPE_CHECKING:
@@ -27,16 +29,16 @@ if TYPE_CHECKING:
     from raftoral.lang.read import Read
 
 _EVENTS: Final = {
-    "checkpoint": "each value is one event: `Set`",
+    "checkpoint": "each value is one event: `CellSet`",
     "result": "recorded once; all nodes read what was recorded",
-    "callback": "opening it and its end are events: `CallbackOpened`, `CallbackDone`",
-    "signal": "taking one is an event: `Taken`",
-    "update": "taking one is an event: `Taken`; its answer is another",
+    "callback": "opening it and its end are events: `CallbackOpened`, `CallbackEnded`",
+    "signal": "taking one is an event: `SignalReceived`",
+    "update": "taking and answering one is an event: `UpdateAnswered`",
 }
 _STEPS: Final[dict[type, str]] = {
-    ast.ComputeStmt: "`Done`, and one `Retry` for each attempt that fails and is repeated",
-    ast.ChildStmt: "`ChildAsked`, and `ChildDone` where it is waited for",
-    ast.Await: "`Taken`, or `TimerSet` and `TimerFired`",
+    ast.ComputeStmt: "`ActivityEnded`, and one `AttemptFailed` for each attempt that fails and is repeated",
+    ast.ChildStmt: "`ChildRequested`, and `ChildEnded` where it is waited for",
+    ast.Await: "`SignalReceived`, or `TimerStarted` and `TimerFired`",
 }
 
 
@@ -54,8 +56,11 @@ class Document:
 
     def __init__(self, path: str, text: str, load: Callable[[str], Source | None]) -> None:
         self.source = Source(path, text).clean()
+        self._load = load
         self.read: Read = read(self.source, load)
-        self.index = Index(self.read.file) if self.read.file is not None else None
+        self.index = (
+            Index(self.read.file, self.read.mentions) if self.read.file is not None else None
+        )
 
     @property
     def readable(self) -> bool:
@@ -70,7 +75,16 @@ class Document:
     def hover(self, offset: int) -> tuple[str, Span] | None:
         """Return what is to be said about an offset, as Markdown, and the word it is about."""
         one = None if self.index is None else self.index.at(offset)
-        if one is None:
+        if one is None or (one.kind == "branch" and offset > one.span.end):
+            for (
+                each
+            ) in self.read.mentions:  # Of another file, of the language, or without a written type.
+                name = each.name
+                if name.span.start <= offset <= name.span.end and name.text in each.among:
+                    return (
+                        f"```rwf\n{_member(name.text, each.among[name.text]).about}\n```",
+                        name.span,
+                    )
             return None
         where = next(use for use in one.uses if use.start <= offset <= use.end)
         parts = [f"```rwf\n{self.signature(one)}\n```"]
@@ -87,13 +101,23 @@ class Document:
                 return self.text(Span(node.span.start, node.block.span.start))
             case "activity" | "record" | "enum" | "error" | "policy" | "constant" | "file":
                 return self.text(node.span)
-            case "signal" | "update" | "query" | "callback":
+            case "signal" | "update" | "query" | "callback" | "field" | "case":
                 return self.text(node.span)
             case _:
                 kind = self.read.types.get(one.span)
                 if kind is None and isinstance(node, ast.Param):
                     kind = self.text(node.type.span)
                 return f"{one.kind} {one.name}" + (f": {kind}" if kind else "")
+
+    def hints(self) -> Iterator[tuple[int, str]]:
+        """Yield where a name ends whose type is not written, and that type."""
+        for one in self.index.symbols if self.index else ():
+            if (
+                one.span in self.read.types
+                and getattr(one.node, "type", None) is None
+                and not isinstance(one.node, ast.Parallel)
+            ):
+                yield one.span.end, f": {self.read.types[one.span]}"
 
     def head(self, node: ast.WorkflowDef) -> str:
         """Return a workflow without its body."""
@@ -121,10 +145,9 @@ class Document:
         before = self.source.text[:offset]
         typed = re.search(r"[A-Za-z_]\w*\Z", before)
         start = offset - len(typed[0]) if typed else offset
-        member = re.search(r"([A-Za-z_]\w*)\s*\??\.\s*\Z", before[:start])
+        member = re.search(r"([\w.]*)\??(?<!\.)\.\s*\Z", before[:start][-300:])
         if member is not None:
-            dotted = list(known.members(member[1], offset))
-            return dotted or list(known.activities(f"{member[1]}."))
+            return self.members(start, offset) or list(known.activities(f"{member[1]}."))
         words, names, types = _possible(before[:start])
         found = [Offer(word, "keyword") for word in words]
         index = known.index
@@ -153,30 +176,37 @@ class Document:
             if one.kind == "activity" and one.name.startswith(prefix):
                 yield Offer(one.name.removeprefix(prefix), "activity", self.signature(one))
 
-    def members(self, name: str, offset: int) -> Iterator[Offer]:
-        """Offer the fields of the record that a value is, and the cases of an enum."""
-        if self.index is None:
-            return
-        if name == "outcome":
-            yield from (Offer(case, "case") for case in outcome_cases(NEVER))
-        seen = self.index.visible(offset)
-        value = next((one for one in seen if one.name == name), None)
-        kind = name
-        if value is not None and value.kind not in _TYPE_KINDS:
-            kind = self.read.types.get(value.span, "").rstrip("?")
-            if not kind and isinstance(value.node, ast.Param):
-                kind = value.node.type.name
-        for one in self.index.symbols:
-            if one.name != kind:
-                continue
-            for part in getattr(one.node, "fields", ()) or ():
-                yield Offer(part.name.text, "field", self.text(part.span))
-            for case in getattr(one.node, "cases", ()) or ():
-                yield Offer(case.name.text, "case", self.text(case.span))
+    def members(self, start: int, end: int) -> list[Offer]:
+        """Return what may stand behind a dot: the checker gets a name there, and says where it looked for it."""
+        head, tail = self.source.text[:start], re.sub(r"\A\w+", "", self.source.text[end:])
+        line = head.rfind("\n") + 1
+        rest = tail[tail.find("\n") :] if "\n" in tail else ""
+        is_case = re.search(r"\b(?:[A-Z]\w*|outcome)\.\Z", head[line:])
+        probe = "Zz_0" if is_case else "zz_0"
+        path = re.sub(r".*[ ({,]", "", head[line:][-300:])
+        # As it stands, as the head of a block, and alone.
+        for text in (
+            head + probe + tail,
+            f"{head}{probe} {{}}{tail}",
+            f"{head[:line]}  log {path}{probe}{rest}",
+        ):
+            source = Source(self.source.path, text)
+            if bounded(source, Diagnostics()):
+                found = checked(Source(source.path, explained(source).text), self._load)
+                for each in found.mentions:
+                    if each.name.text == probe:
+                        return [_member(*one) for one in each.among.items()]
+        return []
 
 
 _TYPE_KINDS: Final = ("record", "enum", "error", "constant")
 _PLACES: Final = (*EFFECTS, *CONTROL, *CLAUSES, *DEFINITIONS)
+
+
+def _member(name: str, what: Any) -> Offer:
+    if what is None or isinstance(what, Shape):
+        return Offer(name, "case" if what else "value", name)
+    return Offer(name, "field", f"{name}: {show(what.type if isinstance(what, Field) else what)}")
 
 
 def _event(one: Symbol) -> str:

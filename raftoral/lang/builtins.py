@@ -53,14 +53,13 @@ class Misfit(Exception):
 class Meaning:
     """The primitive that a call means, its result, and constants behind the arguments.
 
-    ``gathered`` arguments become one list, ``swapped`` ones change places.
+    ``gathered`` arguments become one list.
     """
 
     primitive: str
     result: Type
     more: tuple[Value, ...] = ()
     gathered: bool = False
-    swapped: bool = False
 
 
 Rule: TypeAlias = "Callable[[list[Type]], Meaning]"
@@ -173,19 +172,6 @@ def _round(args: list[Type]) -> Meaning:
     raise Misfit(f"`round` takes a decimal or money, not {show(kind)}")
 
 
-def _contains(args: list[Type]) -> Meaning:
-    if args[0] == STRING:
-        _want(args[1], STRING, "contains")
-        return Meaning("in.string", BOOL, swapped=True)
-    if isinstance(args[0], MapType):
-        _want(args[1], STRING, "contains")
-        return Meaning("in.map", BOOL, swapped=True)
-    item = _items(args[0], "contains")
-    if common(item, args[1]) is None:
-        raise Misfit(f"a list of {show(item)} never contains {show(args[1])}")
-    return Meaning("in.list", BOOL, swapped=True)
-
-
 def _end(name: str) -> Rule:
     def rule(args: list[Type]) -> Meaning:
         return Meaning(name, optional(_items(args[0], name)))
@@ -274,7 +260,6 @@ BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "lower": (1, 1, _plain("lower", "lower", (STRING,), STRING)),
     "upper": (1, 1, _plain("upper", "upper", (STRING,), STRING)),
     "starts_with": (2, 2, _plain("starts_with", "starts", (STRING, STRING), BOOL)),
-    "contains": (2, 2, _contains),
     "replace": (3, 3, _plain("replace", "replace", (STRING, STRING, STRING), STRING)),
     "first": (1, 1, _end("first")),
     "last": (1, 1, _end("last")),

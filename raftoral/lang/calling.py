@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.lang import ast
-from raftoral.lang.braces import quiet_text
+from raftoral.lang.source import quiet_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -8,7 +8,7 @@ same name, and under which name a file was imported means nothing.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.lang import ast
 from raftoral.lang.diagnostics import Label, did_you_mean, inserting
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.ast import Ident
     from raftoral.lang.diagnostics import Diagnostics
+    from raftoral.lang.scope import Scope
     from raftoral.values import Value
 
 ERRORS: Final = frozenset(
@@ -51,10 +52,7 @@ ERRORS: Final = frozenset(
 TYPE_DEPTH_MAX: Final = 16
 DOTTED_MAX: Final = 200
 
-_HINTS: Final = {
-    "str": "string", "text": "string", "float": "decimal", "number": "int", "integer": "int",
-    "datetime": "timestamp", "dict": "map", "boolean": "bool", "array": "list", "object": "json",
-}  # fmt: skip
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +135,14 @@ class Known:
     """How much of constants was copied to where it is used; see `check.constants`."""
 
 
+@node
+class Mention:
+    """A name that was looked up ``among`` fields, cases or the like. Only types say among which."""
+
+    name: Ident
+    among: Mapping[str, Any]
+
+
 class Definitions:
     """What one file defines. ``imports`` are the definitions of the files it imports, by name."""
 
@@ -170,6 +176,9 @@ class Definitions:
         self._type_names = _type_names(file, self.known)
         self.used: set[str] = set()
         """The names of imports that were asked for something."""
+        self.mentions: list[Mention] = []
+        self.scopes: list[Scope] = []
+        """Both are for editors."""
         self._seen: dict[str, Ident] = {}
         for item in file.items:
             self._add(item)
@@ -322,6 +331,11 @@ class Definitions:
         self.used.add(alias)
         return getattr(other, table).get(rest)
 
+    def mention(self, name: Ident, among: Mapping[str, T]) -> T | None:
+        """Return what a name stands for, and note where it was looked up."""
+        self.mentions.append(Mention(name, among))
+        return among.get(name.text)
+
     def names(self, table: str) -> list[str]:
         """Return all names that `find` knows."""
         found = list(getattr(self, table))
@@ -361,7 +375,7 @@ class Definitions:
             return self._money(ref)
         if name in ("list", "map", "outcome"):
             return self._container(ref, depth)
-        if arguments:
+        if arguments and (name in SIMPLE or name in self._type_names):
             self.diagnostics.error("RWF0203", f"`{name}` takes no type in < >", ref.span)
             return UNKNOWN
         if name in SIMPLE:
@@ -376,13 +390,13 @@ class Definitions:
 
     def _unknown_type(self, ref: ast.TypeRef) -> Type:
         name = ref.name
-        hint = _HINTS.get(name)
         known = [*BUILT_IN, *self._type_names, *self.names("records"), *self.names("enums")]
-        label = f"did you mean `{hint}`?" if hint else did_you_mean(name, known, "not defined")
+        label = did_you_mean(name, known, "not defined")
         alias, dot, _ = name.partition(".")
         if dot and alias not in self.imports:
             label = f"no file is imported as `{alias}`"
-        self.diagnostics.error("RWF0203", f"there is no type `{name}`", ref.span, label)
+        span = Span(ref.span.start, ref.span.start + len(name))
+        self.diagnostics.error("RWF0203", f"there is no type `{name}`", span, label)
         return UNKNOWN
 
     def _money(self, ref: ast.TypeRef) -> Type:

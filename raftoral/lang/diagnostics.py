@@ -8,6 +8,7 @@ The codes are stable: RWF00xx reading, 01xx definitions, 02xx names, types and f
 from __future__ import annotations
 
 import difflib
+import re
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from raftoral.lang.node import changed, node
@@ -68,6 +69,17 @@ def replacing(span: Span, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
 def inserting(offset: int, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
     """Return the fix that adds ``text`` at one place."""
     return (Fix(f"add `{text.strip()}`", (Edit(Span(offset, offset), text),), safe),)
+
+
+def inner_edit(start: int, old: str, new: str) -> Edit:
+    """Return the edit that makes ``new`` of the text ``old`` at an offset, without the words that stay at both ends."""
+    before, after = (re.findall(r"\w+|\W", each) for each in (old, new))
+    while before and after and before[0] == after[0]:
+        start += len(before.pop(0))
+        del after[0]
+    while before and after and before[-1] == after[-1]:
+        del before[-1], after[-1]
+    return Edit(Span(start, start + len("".join(before))), "".join(after))
 
 
 class Meant(str):
@@ -190,8 +202,17 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
             return one
     size = len(word)
     near = [one for one in pool if abs(len(one) - size) <= 1 + size // 3][:NEAR_MAX]
-    found = difflib.get_close_matches(word[:80], near, 1, 0.7)
-    return found[0] if found else None
+    found = difflib.get_close_matches(word[:80], near, 5, 0.5)
+    best = max(found, key=lambda one: likeness(word, one), default="")
+    return best if likeness(word, best) >= 0.7 else None
+
+
+def likeness(one: str, other: str) -> float:
+    """Return from 0 to 1 how alike two words are. People swap letters and confuse vowels, so that counts less."""
+    ratio = difflib.SequenceMatcher(None, one[:80], other[:80]).ratio()
+    is_swapped = len(one) > 1 and sorted(one) == sorted(other)
+    sounds = {re.sub("[aeiouy]+", "a", each) for each in (one, other)}
+    return (ratio + 1) / 2 if is_swapped or (len(one) > 2 and len(sounds) == 1) else ratio
 
 
 def did_you_mean(word: str, known: Iterable[str], otherwise: str = "") -> str:

@@ -34,7 +34,7 @@ from raftoral.lang.layout import (
     Tok,
     Trail,
 )
-from raftoral.lang.parse import bounded
+from raftoral.lang.parse import bounded, parse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -95,9 +95,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
     try:
         tree = parser.parse(source.text, start="start")
     except UnexpectedInput:
-        from raftoral.lang import syntax_errors
-
-        syntax_errors.explain(parser, source, diagnostics)
+        parse(source, diagnostics)
         assert diagnostics.has_errors
         return None
     tokens = _tokens(tree, source.text)

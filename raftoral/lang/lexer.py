@@ -84,7 +84,7 @@ class RwfLexer(RegexLexer):
         "long": [(r'"""', t.String, "#pop"), include("inside"), (r'[^"\\{]+|"', t.String)],
         "inside": [
             (r"\\u\{[0-9A-Fa-f]+\}|\\.", t.String.Escape),
-            (r"\{(?=[^{}\n\"]*\})", t.String.Interpol, "hole"),
+            (r'\{(?=(?:[^{}\n"]|"[^{}\n"]*")*+\})', t.String.Interpol, "hole"),
             (r"\{", t.String),
         ],
         "member": [(r"\s+", t.Whitespace), (r"[a-z_]\w*", t.Name.Attribute, "#pop")],

@@ -37,6 +37,7 @@ _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
     "activity": ("function", ("async",)),
     "branch": ("property", ()),
     "callback": ("event", ()),
+    "case": ("enum", ()),
     "checkpoint": ("property", ("async",)),
     "constant": ("variable", ("readonly",)),
     "enum": ("enum", ()),

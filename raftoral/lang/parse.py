@@ -1,7 +1,7 @@
 """Text to syntax tree: the reductions of the LALR parser (`tree`) make the nodes of `ast`.
 
 Spans come from tokens, since asking lark to track them costs a third of the speed. If the text does
-not parse, `syntax_errors` reads it again to explain why.
+not parse, `teaching` reads it again to explain why.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from lark import Lark, TextSlice
 from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import ast, grammar
-from raftoral.lang.braces import quiet_text
-from raftoral.lang.source import Source, Span
+from raftoral.lang.source import Source, Span, quiet_text
 from raftoral.lang.tree.definitions import Definitions
 from raftoral.lang.tree.tokens import Reading, reading
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftoral.lang.diagnostics import Diagnostics
+    from raftoral.lang.teaching.syntax import Explanation
 
 WORDS_MAX: Final = 30_000
 BRACKETS_MAX: Final = 256
@@ -36,9 +38,20 @@ _HIDDEN = re.compile("[\u202a-\u202e\u2066-\u2069]")
 TEXT_BYTES_MAX: Final = 256 * 1024
 
 
-def parse(source: Source, diagnostics: Diagnostics) -> ast.File | None:
-    """Return the tree of ``source``; None if it does not parse, and then there is a report."""
-    return cast("ast.File | None", _parsed(source, diagnostics, "start"))
+def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> ast.File | None:
+    """Return the tree of ``source``; None if it does not parse. Without ``explain`` there may be no report then."""
+    tree = cast("ast.File | None", _parsed(source, diagnostics, "start"))
+    if tree is None and explain and bounded(source, diagnostics):
+        for one in explained(source).reports:
+            diagnostics.add(one)
+    return tree
+
+
+def explained(source: Source, judge: Callable[[str], set[int] | None] | None = None) -> Explanation:
+    """Return why a text that is `bounded` does not parse; it has no reports if the text does."""
+    from raftoral.lang.teaching.syntax import Explanation  # Most texts never need it.
+
+    return Explanation(_parser(), source, judge)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
@@ -64,10 +77,13 @@ def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
         try:
             piece = TextSlice(source.text, start, end)
             return cast("ast.Expr", _parser().parse(piece, start="single_expr"))
-        except UnexpectedInput as error:
-            from raftoral.lang import syntax_errors  # most texts never need it
-
-            syntax_errors.explain_hole(error, Span(start, end), source.text, diagnostics)
+        except UnexpectedInput:
+            help_ = (
+                "the braces of a text hold a value, and no format: `{round(x, 2)}`; write `\\{` for a brace",
+            )
+            diagnostics.error(
+                "RWF0007", "this hole holds no expression", Span(start, end), help=help_
+            )
             return ast.Literal(Span(start, end), "")
 
     token = reading.set(Reading(source.text, diagnostics, hole))
@@ -78,11 +94,6 @@ def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
             at = getattr(error, "pos_in_stream", None) or 0
             message = f"this expression is wrong or unfinished at `{source.text[at:]:.20}`"
             diagnostics.error("RWF0001", message, Span(at, at + 1))
-            return None
-        from raftoral.lang import syntax_errors
-
-        syntax_errors.explain(_parser(), source, diagnostics)
-        assert diagnostics.has_errors
         return None
     finally:
         reading.reset(token)

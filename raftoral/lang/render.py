@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang.diagnostics import Diagnostic, Label
+from raftoral.lang.fixing import applied
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -45,11 +46,21 @@ def render(one: Diagnostic, source: Source) -> str:
             pad = "".join("\t" if c == "\t" else " " for c in text[: at - 1])
             out.append(f"{blank} {pad[:_LINE_MAX]}{sign * min(length, _LINE_MAX)} {words}".rstrip())
         before = number
-    if one.help or one.notes:
+    help_ = (*_corrected(one, source), *one.help)
+    if help_ or one.notes:
         out.append(blank)
-    out += [f"{' ' * gutter} = help: {words}" for words in one.help]
+    out += [f"{' ' * gutter} = help: {words}" for words in help_]
     out += [f"{' ' * gutter} = note: {words}" for words in one.notes]
     return "\n".join(map(harmless, out))
+
+
+def _corrected(one: Diagnostic, source: Source) -> list[str]:
+    """Return the line as the first fix of an error leaves it."""
+    if not one.fixes or one.severity != "error":
+        return []
+    number = source.place(one.fixes[0].edits[0].span.start)[0]
+    line = applied(source.text, one.fixes[:1])[0].split("\n")[number - 1].strip()
+    return [f"write `{line}`" if line else "remove it"] if len(line) <= _LINE_MAX else []
 
 
 def harmless(line: str) -> str:

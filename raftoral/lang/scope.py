@@ -112,6 +112,18 @@ class Scope:
             message = f"`{name}` is used before it has a value"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
             return
+        for gone in [one for one in self.everything if one.name.text == name][-1:]:
+            inside = Label(gone.name.span, "it is known only inside of this block")
+            self.diagnostics.error(
+                "RWF0201",
+                f"cannot find `{name}` in {self.where}",
+                span,
+                labels=(inside,),
+                help=(
+                    "declare a `var` before the block and assign it there; a branch can `give` it",
+                ),
+            )
+            return
         near = did_you_mean(name, [*self.names(), *more, "none", "true", "false"])
         labels: tuple[Label, ...] = ()
         if near:

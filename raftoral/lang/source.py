@@ -6,8 +6,9 @@ both counted from 1.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 
 class Span(NamedTuple):
@@ -68,3 +69,14 @@ class Source:
         lines = self.text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
         text = "\n".join(line.rstrip(" \t") for line in lines).rstrip("\n") + "\n"
         return self if text == self.text else Source(self.path, text)
+
+
+QUIET: Final = re.compile(
+    r'"""[\s\S]*?(?:"""|\Z)|"(?!"")(?:\\.|\{(?:[^{}"\n]|"(?:\\.|[^"\\\n{}])*+")*+\}|[^"\\\n])*+"?|#[^\n]*'
+)
+"""A string, also one that is not closed, or a comment."""
+
+
+def quiet_text(text: str) -> str:
+    """Return ``text`` with strings and comments blanked, so that every bracket counts."""
+    return QUIET.sub(lambda found: re.sub(".", " ", found[0]), text)

@@ -1,6 +1,6 @@
 """What a file names and where it is used: for hover, definitions, references and renaming.
 
-Made from the syntax tree alone, so that it is there while something is still wrong. Statements that
+Made from the syntax tree, but for the uses of fields, so that it is there while something is still wrong. Statements that
 open a scope are named here; everything else is walked through place by place, so new kinds of nodes
 come along.
 """
@@ -14,10 +14,12 @@ from raftoral.lang import ast
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
+
+    from raftoral.lang.definitions import Mention
 
 Kind: TypeAlias = Literal[
-    "activity", "branch", "callback", "checkpoint", "constant", "enum", "error", "field", "file",
+    "activity", "branch", "callback", "case", "checkpoint", "constant", "enum", "error", "field", "file",
     "function", "input", "policy", "query", "record", "result", "signal", "type", "update", "value",
     "variable", "workflow",
 ]  # fmt: skip
@@ -27,6 +29,9 @@ _DEFINED: Final[dict[type, Kind]] = {
     ast.PolicyDef: "policy", ast.ActivityDef: "activity", ast.FnDef: "function",
     ast.WorkflowDef: "workflow", ast.Import: "file",
 }  # fmt: skip
+_MEMBERS: Final[dict[type, Kind]] = {ast.Param: "field", ast.Variant: "case", ast.Branch: "branch"}
+"""What is named behind a dot or before a colon, and is never in sight by itself."""
+
 # Which kinds of definitions a name may mean, by where it stands.
 _TYPES: Final = ("record", "enum", "error", "constant")
 
@@ -49,7 +54,8 @@ class Symbol:
 class Index:
     """The symbols of a file."""
 
-    def __init__(self, file: ast.File) -> None:
+    def __init__(self, file: ast.File, mentions: Iterable[Mention] = ()) -> None:
+        """``mentions`` are the checker's: only types say which field a name means."""
         self.symbols: list[Symbol] = []
         self._globals: dict[tuple[Kind, str], Symbol] = {}
         self._blocks: list[dict[str, Symbol]] = []
@@ -66,16 +72,41 @@ class Index:
             for one in self._inputs.get((kind, taker), ()):
                 if one.name == name.text:
                     one.uses.append(name.span)
+        # By the very node, since another file may have one of the same name at the same offset.
+        declared = {
+            id(one.node.name): one
+            for one in self.symbols
+            if one.kind in ("field", "case", "branch")
+        }
+        for each in mentions:
+            meant = getattr(each.among.get(each.name.text), "name", None)
+            if id(meant) in declared:
+                declared[id(meant)].uses.append(each.name.span)
 
     def at(self, offset: int) -> Symbol | None:
         """Return what is named at an offset."""
         found = [
-            (use.end - use.start, number)
+            (use.end - use.start, use != one.span, number)
             for number, one in enumerate(self.symbols)
             for use in one.uses
             if use.start <= offset <= use.end
         ]
-        return self.symbols[min(found)[1]] if found else None
+        return self.symbols[min(found)[2]] if found else None
+
+    def renamed(self, one: Symbol, name: str) -> dict[Span, str]:
+        """Return what to write where, to give a symbol another name.
+
+        In the pattern ``Lost(why)`` one word is a field and a value. And one use may mean the fields of several errors.
+        """
+        found = dict.fromkeys(one.uses, name)
+        if isinstance(one.node, ast.FieldPattern):
+            found[one.span] = f"{one.name}: {name}"
+        for other in self.symbols if one.kind == "field" else ():
+            if isinstance(other.node, ast.FieldPattern) and other.span in found:
+                found[other.span] = f"{name}: {one.name}"
+            elif other.kind == "field" and found.keys() & other.uses:
+                found = dict.fromkeys(other.uses, name) | found
+        return dict(sorted(found.items()))
 
     def visible(self, offset: int) -> list[Symbol]:
         """Return what can be named at an offset, the nearest first."""
@@ -222,6 +253,9 @@ class Index:
             case ast.Call(_, ast.Name(_, function) as callee, args):
                 self._walk(callee)
                 self._arguments("function", function, args)
+            case ast.Param() | ast.Variant() | ast.Branch():
+                self._new(_MEMBERS[type(node)], node.name, node, Span(-1, -1))
+                self._children(node)
             case ast.RetryPolicy(_, name_):
                 self._refer(name_.text, name_.span, "policy")
             case ast.Retry(_, _, backoff, _, only):
@@ -288,10 +322,10 @@ class Index:
                     if arg.name is not None:
                         self._use(arg.name.text, arg.name.span)
                 self._walk(args)
-            case ast.SignalDef(_, name_, params) | ast.UpdateDef(_, name_, params):
+            case ast.SignalDef(_, name_) | ast.UpdateDef(_, name_):
                 kind: Kind = "signal" if isinstance(node, ast.SignalDef) else "update"
                 self._declare(kind, name_, node, here)
-                self._walk(tuple(param.type for param in params))
+                self._children(node)
             case ast.QueryDef(_, name_, type_, value):
                 self._declare("query", name_, node, here)
                 self._walk((type_, value))

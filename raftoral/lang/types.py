@@ -79,9 +79,10 @@ class CallbackType:
 
 @node
 class ErrorType:
-    """An error that was caught or made; None where several are possible."""
+    """An error that was caught or made; None where several are possible: any, or those ``among``."""
 
     name: str | None
+    among: tuple[str, ...] = ()
 
 
 Type: TypeAlias = (
@@ -120,6 +121,8 @@ def show(kind: Type) -> str:
             return "map" if item == NEVER else f"map<string, {show(item)}>"
         case OptionalType(item):
             return f"{show(item)}?"
+        case RecordType(name) if name.startswith("parallel "):
+            return name.split()[1]  # The rest tells two of one name apart.
         case RecordType(name) | EnumType(name):
             return name
         case OutcomeType(item):

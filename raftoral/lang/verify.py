@@ -477,7 +477,7 @@ class _Reader:
             match way:
                 case ["branch", str(), block]:
                     pass
-                case ["after", pause, block]:
+                case ["after" | "until", pause, block]:
                     self.expr(pause)
                 case ["on", str(), source, block]:
                     self.source(source)

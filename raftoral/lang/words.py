@@ -20,7 +20,7 @@ CONTROL: Final = (
 
 CLAUSES: Final = (
     "after", "answer", "as", "at_most_once", "backoff", "by", "close", "compensate", "deadline",
-    "factor", "heartbeat", "idempotent", "jitter", "key", "limit", "max", "min", "never", "on", "outcomes",
+    "factor", "heartbeat", "idempotent", "jitter", "key", "limit", "max", "min", "on", "outcomes",
     "raises", "retry", "search", "timeout", "tolerate", "until", "version", "with",
 )  # fmt: skip
 

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.source import Span
-    from raftoral.lang.symbols import Symbol
 
 _KINDS: Final = {
     "keyword": lsp.CompletionItemKind.Keyword,
@@ -151,6 +150,7 @@ class Server(LanguageServer):
 def _reported(one: Diagnostic, text: _Open, uri: str) -> lsp.Diagnostic:
     words = [one.message, *([one.label] if one.label else [])]
     words += [*(f"help: {more}" for more in one.help), *(f"note: {more}" for more in one.notes)]
+    words += [f"help: {fix.title}" for fix in one.fixes if fix.title != one.label]
     severity = lsp.DiagnosticSeverity
     unused = one.code in ("RWF0501", "RWF0502", "RWF0506", "RWF0232")
     return lsp.Diagnostic(
@@ -262,6 +262,19 @@ def _register_names(server: Server) -> None:
 
 
 def _register_looks(server: Server) -> None:
+    @server.feature(lsp.TEXT_DOCUMENT_INLAY_HINT)
+    def hints(params: lsp.InlayHintParams) -> list[lsp.InlayHint]:
+        text = server.open[params.text_document.uri]
+        found = (
+            lsp.InlayHint(text.position(at), label, lsp.InlayHintKind.Type)
+            for at, label in text.now.hints()
+        )
+        return [
+            each
+            for each in found
+            if params.range.start.line <= each.position.line <= params.range.end.line
+        ]
+
     @server.feature(
         lsp.TEXT_DOCUMENT_SEMANTIC_TOKENS_FULL, lsp.SemanticTokensLegend([*KINDS], [*MARKS])
     )
@@ -276,9 +289,11 @@ def _register_changes(server: Server) -> None:
         one = text.now.index and text.now.index.at(offset)
         if not one:
             return None
-        _check_rename(text, one, params.new_name)
-        edits = [lsp.TextEdit(text.range(use), params.new_name) for use in sorted(set(one.uses))]
-        return lsp.WorkspaceEdit({params.text_document.uri: edits})
+        assert text.now.index is not None
+        changes = text.now.index.renamed(one, params.new_name)
+        fix = Fix("rename", tuple(Edit(*each) for each in changes.items()))
+        _check_rename(text, fix, params.new_name)
+        return lsp.WorkspaceEdit({params.text_document.uri: text.edits(fix)})
 
     @server.feature(lsp.TEXT_DOCUMENT_FORMATTING)
     def formatting(params: lsp.DocumentFormattingParams) -> list[lsp.TextEdit]:
@@ -312,9 +327,8 @@ def _register_changes(server: Server) -> None:
         ]
 
 
-def _check_rename(text: _Open, one: Symbol, name: str) -> None:
+def _check_rename(text: _Open, fix: Fix, name: str) -> None:
     """Refuse a name with which the text would have more mistakes than it has."""
-    fix = Fix("rename", tuple(Edit(use, name) for use in sorted(set(one.uses))))
     new, _ = applied(text.now.source.text, [fix])
     path = Path(text.now.source.path)
     found = read(Source(str(path), new).clean(), beside(path)).diagnostics.all()
@@ -327,7 +341,7 @@ def _check_rename(text: _Open, one: Symbol, name: str) -> None:
 def _formatted(text: _Open) -> list[lsp.TextEdit]:
     """Return the changes of lines that give the canonical layout; none while it does not parse."""
     new = format_source(text.now.source, Diagnostics())
-    if new is None:
+    if new is None or any(one.code == "RWF0001" for one in text.now.read.diagnostics.all()):
         return []
     before, after = text.now.source.text.splitlines(True), new.splitlines(True)
     return [

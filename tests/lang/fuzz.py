@@ -22,7 +22,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.files import beside
-from tests.lang import test_ir, test_pairs, test_trees
+from tests.lang import edits, test_ir, test_pairs, test_trees
 from tests.lang.damage import damaged
 from tests.lang.trees import Maker, write
 
@@ -64,7 +64,9 @@ def programs(chance: Random) -> None:
         test_ir.run_instead(name, test_ir.spoilt(unit.ir, chance), chance)
 
 
-KINDS: Final[dict[str, Callable[[Random], None]]] = {
+SCORE: Final = edits.Score()
+KINDS: Final[dict[str, Callable[[Random], object]]] = {
+    "edits": SCORE.edit,
     "trees": trees,
     "texts": texts,
     "programs": programs,
@@ -95,7 +97,8 @@ def main(arguments: list[str]) -> int:
         seed += 1
     told = ", ".join(f"{count:,} {kind}" for kind, count in sorted(done.items()))
     print(f"{done.total():,} cases, none of them failed: {told}")
-    return 0
+    print(SCORE)
+    return int(SCORE.count["edits"] >= 100 and not SCORE.is_good())
 
 
 if __name__ == "__main__":

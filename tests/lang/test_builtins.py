@@ -60,9 +60,9 @@ reverse([1, 2])                       [2, 1]
 distinct([1, 2, 1])                   [1, 2]
 distinct([1.0, 1.00, 2.0])            [1.0, 2.0]
 distinct([[1.0], [1.00]])             [[1.0]]
-contains([1, 2], 2)                   true
-contains({a: 1}, "b")                 false
-contains("order", "rd")               true
+2 in [1, 2]                           true
+"b" in {a: 1}                         false
+"rd" in "order"                       true
 keys({b: 1, a: 2})                    [a, b]
 values({b: 1, a: 2})                  [2, 1]
 merge({a: 1, b: 1}, {b: 2})           {a: 1, b: 2}

@@ -70,7 +70,7 @@ D = Decimal
         ("abs(-3) + len([1])", "int", 4),
         ('join(split("a-b-c", "-"), "+")', "string", "a+b+c"),
         ('upper(replace("abc", "b", "x")) + lower("ÄB")', "string", "AXCÄb"),
-        ('starts_with("abc", "ab") and contains("abc", "bc")', "bool", True),
+        ('starts_with("abc", "ab") and "bc" in "abc"', "bool", True),
         ('"{1 + 1} {2.50} {9.99EUR} {1h30m} {true} {[1]} {{}}"'.replace("{{}}", r"\{\}"),
          "string", "2 2.50 9.99EUR 1h30m true [1] {}"),
         (r'"a\tb\u{e9}\"\\"', "string", 'a\tbé"\\'),

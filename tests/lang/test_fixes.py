@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.fixing import applied, mended
 from raftoral.lang.read import read
@@ -17,7 +16,7 @@ from raftoral.lang.source import Source, Span
 if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic
 
-FOLDERS = (Path(__file__).parent / "errors", asset("grammar") / "errors")
+FOLDERS = (Path(__file__).parent / "errors", Path(__file__).parent / "slips")
 FILES = [path for folder in FOLDERS for path in sorted(folder.glob("*.rwf"))]
 
 
@@ -53,20 +52,20 @@ def test_a_fix_answers_its_report(number: int) -> None:
 def test_most_misspelt_words_have_a_fix() -> None:
     """Names, words and slips are offered for replacement, some of them safely."""
     assert len(OFFERED) > 25
-    assert {"RWF0002", "RWF0003", "RWF0005", "RWF0201", "RWF0203"} <= {
+    assert {"RWF0001", "RWF0002", "RWF0003", "RWF0005", "RWF0201", "RWF0203"} <= {
         one.code for _, one, _ in OFFERED
     }
-    assert {one.code for _, one, fix in OFFERED if fix.safe} >= {"RWF0002", "RWF0003", "RWF0005"}
+    assert {one.code for _, one, fix in OFFERED if fix.safe} >= {"RWF0003", "RWF0005"}
 
 
 def test_safe_fixes_are_made_until_none_is_left() -> None:
     """Mending one mistake shows the next; all of them are told."""
-    text = "worklow w version 1 (x: int) {\n  if x == 1 { log 1; } elif x == 2 { raise 2 }\n}\n"
+    text = 'worklow w version 1 (x: int) {\n  if x == 1 { log 1; } elif x == 2 { raise "no" }\n}\n'
     source, done = mended(Source("x.rwf", text), reports)
     assert source.text == (
-        "workflow w version 1 (x: int) {\n  if x == 1 { log 1 } else if x == 2 { fail 2 }\n}\n"
+        'workflow w version 1 (x: int) {\n  if x == 1 { log 1 } else if x == 2 { fail "no" }\n}\n'
     )
-    assert sorted(one.code for one in done) == ["RWF0002", "RWF0003", "RWF0005", "RWF0005"]
+    assert sorted(one.code for one in done) == ["RWF0003", "RWF0005"]
 
 
 def test_changes_that_meet_are_not_made_together() -> None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
 
@@ -25,14 +26,13 @@ workflow w version 1 () -> int {
 }
 """
     assert shown(text) == (
-        "error[RWF0003]: `backof` is not a clause or statement\n"
+        "error[RWF0003]: `backof` is not a word of the language\n"
         " --> order.rwf:4:13\n"
         "  |\n"
         "4 |     retry 5 backof 200ms..10s\n"
         "  |             ^^^^^^ did you mean `backoff`?\n"
         "  |\n"
-        "  = help: replace it: `backoff`\n"
-        "  = note: read as a name, this line would have to continue `backof = ...`\n"
+        "  = help: write `retry 5 backoff 200ms..10s`\n"
         "\n"
     )
 
@@ -57,6 +57,8 @@ workflow w version 1 () -> int {
         "..\n"
         "7 |   return paymnet\n"
         "  |          ^^^^^^^ did you mean `payment`?\n"
+        "  |\n"
+        "  = help: write `return payment`\n"
         "\n"
     )
 
@@ -92,16 +94,13 @@ def test_a_missing_brace_is_blamed_by_indentation() -> None:
 }
 """
     assert shown(text) == (
-        "error[RWF0004]: this block is never closed\n"
+        "error[RWF0004]: this `{` is never closed\n"
         " --> order.rwf:2:16\n"
         "  |\n"
         '2 |   if id == "x" {\n'
         "  |                ^ opened here\n"
-        "..\n"
-        '5 |   log "all"\n'
-        "  |   - the indentation says it should have ended before this\n"
-        "  |\n"
-        "  = help: add `}` on its own line above\n"
+        '3 |     log "special"\n'
+        "  |                 - add `}` below this line\n"
         "\n"
     )
 
@@ -118,16 +117,14 @@ def test_a_source_cannot_command_the_terminal() -> None:
     assert '1 | workflow w version 1 () { log "\ufffd[2J" nothing }' in said
 
 
-def test_every_snippet_gets_its_own_message() -> None:
-    """A labelled snippet in grammar/errors is recognised as the slip that it shows."""
-    files = sorted((asset("grammar") / "errors").glob("*.rwf"))
-    assert len(files) >= 20
+def test_every_slip_gets_one_report_that_helps() -> None:
+    """It has a fix, or says how the thing is written."""
+    files = sorted(Path(__file__).with_name("slips").glob("*.rwf"))
+    assert len(files) >= 50
     for path in files:
-        text = path.read_text()
-        says = next(line for line in text.splitlines() if line.startswith("# says: "))
-        compiled = compile_source(Source(path.name, text))
-        first = compiled.diagnostics[0]
-        assert (first.code, first.message) == ("RWF0005", says.removeprefix("# says: ")), path.name
+        first, *others = compile_source(Source(path.name, path.read_text())).diagnostics
+        assert not others, path.name
+        assert first.fixes or first.help or first.code == "RWF0005", path.name
 
 
 def test_no_message_speaks_of_a_terminal_of_the_grammar() -> None:
@@ -142,9 +139,9 @@ def test_no_message_speaks_of_a_terminal_of_the_grammar() -> None:
 @pytest.mark.parametrize(
     ("condition", "mends"),
     [
-        ("price > 50", "an amount has its currency: `9.99EUR`"),
+        ("price > 50", 'write `if price > 50EUR { log "x" }`'),
         ("3.5 <= any_price", "an amount has its currency: `9.99EUR`"),
-        ("tip + 1 > tip", "an amount has its currency: `9.99CHF`"),
+        ("tip + 1 > tip", 'write `if tip + 1CHF > tip { log "x" }`'),
         ("span < 90", "a duration has its units: `90s`, `1h30m`"),
         ("price * price == price", ""),
         ("count // span > 1", ""),

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from raftoral.lang import ast
 from raftoral.lang.assist import Document
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.fixing import applied
@@ -38,13 +37,11 @@ def test_renaming_everywhere_changes_nothing(name: str) -> None:
     if name != "everything":
         symbols = Random(name).sample(symbols, min(10, len(symbols)))
     for number, one in enumerate(symbols):
-        if isinstance(one.node, ast.FieldPattern):
-            continue  # `Done(output)` names a field and a value at once
         fresh = f"zz.fresh_{number}" if "." in one.name else f"zz_fresh_{number}"
         fresh = f"_{fresh}" if one.name[0] == "_" else fresh
         fresh = f"ZZ_FRESH_{number}" if one.name[0].isupper() else fresh
-        uses = sorted(set(one.uses))
-        text, _ = applied(document.source.text, [Fix("", tuple(Edit(u, fresh) for u in uses))])
+        uses = document.index.renamed(one, fresh).items()
+        text, _ = applied(document.source.text, [Fix("", tuple(Edit(*u) for u in uses))])
         after = read(Source("x.rwf", text).clean()).diagnostics.all()
         assert [d.code for d in after] == before, (one.kind, one.name, [d.message for d in after])
 

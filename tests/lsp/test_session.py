@@ -144,7 +144,7 @@ def test_mistakes_come_as_they_are_typed(editor: Editor) -> None:
     (action,) = editor.ask(
         "textDocument/codeAction", range=report["range"], context={"diagnostics": [report]}
     )
-    assert action["title"] == "write `backoff`"
+    assert action["title"].endswith("retry 5 backoff 200ms..10s`")
     (edit,) = action["edit"]["changes"][URI]
     assert (edit["range"], edit["newText"]) == (report["range"], "backoff")
     assert editor.show(ORDER) == []
@@ -154,7 +154,7 @@ def test_hover_tells_type_and_event(editor: Editor) -> None:
     """A result has the type that its activity declares, and says what it writes into the history."""
     found = editor.ask("textDocument/hover", position=at(ORDER, "payment, tracking"))
     assert "result payment: string" in found["contents"]["value"]
-    assert "`Done`" in found["contents"]["value"]
+    assert "`ActivityEnded`" in found["contents"]["value"]
     found = editor.ask("textDocument/hover", position=at(ORDER, "payments.charge(order.id", 3))
     assert "activity payments.charge(order: string" in found["contents"]["value"]
     assert editor.ask("textDocument/hover", position=at(ORDER, "> 0.00EUR")) is None
@@ -381,3 +381,85 @@ def test_tests_show_what_they_give(editor: Editor) -> None:
         assert (len(found["signatures"][0]["parameters"]) if found else 0) == count
     every = editor.ask("textDocument/signatureHelp", position=at(CALLS, "given (", 7))
     assert [one["label"][:20] for one in every["signatures"]] == ["workflow w version 2"]
+
+
+TYPED = """record Person { name: string }
+record Decision { who: Person  ok: bool }
+enum Status { Open Lost(why: string) }
+error Late { days: int }
+workflow w version 1 (status: Status) {
+  signal approve: Decision
+  signal note(words: string)
+  await approve as decision
+  await note as said
+  parallel as got {
+    branch one { give Person(name: said.words) }
+    branch two { give [decision.who] }
+  }
+  log "{got.one.name} {got.two[0].name}"
+  match status { case Status.Lost(why) { log why }  case Status.Open {} }
+  try { fail Late(days: 1) } catch Late as late { log late.days }
+  # here
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("log decision.", "ok who"),
+        ("log decision.who.na", "name"),
+        ("if said.", "words"),
+        ("let x = len(got.", "one two"),
+        ('log "{got.two[0].', "name"),
+        ("log first(got.two)?.", "name"),
+        ("for each in got.two { log each.", "name"),
+        ("let x = Status.", "Lost Open"),
+    ],
+)
+def test_completion_behind_anything_that_has_a_type(
+    editor: Editor, typed: str, offered: str
+) -> None:
+    """In a line that is not finished."""
+    editor.show(text := TYPED.replace("# here", typed))
+    found = editor.ask("textDocument/completion", position=at(text, f"{typed}\n", len(typed)))
+    assert sorted(one["label"] for one in found) == offered.split()
+
+
+@pytest.mark.parametrize(
+    ("use", "name", "told", "uses"),
+    [
+        ("name} ", "name", "string", 4),
+        ("words)", "words", "string", 2),
+        ("who]", "who", "Person", 2),
+        ("one.name", "one", "Person", 2),
+        ("days }\n  #", "days", "int", 3),
+        ("Lost(why)", "Lost", "why", 2),
+        ("why:", "why", "string", 2),
+    ],
+)
+def test_hover_definition_and_rename_of_a_member(
+    editor: Editor, use: str, name: str, told: str, uses: int
+) -> None:
+    """The server checks the renamed text before it answers."""
+    assert editor.show(TYPED) == []
+    position = at(TYPED, use, 1)
+    assert told in editor.ask("textDocument/hover", position=position)["contents"]["value"]
+    assert editor.ask("textDocument/definition", position=position)["range"] == place(TYPED, name)
+    assert (
+        len(
+            editor.ask("textDocument/rename", position=position, newName=f"{name}2")["changes"][URI]
+        )
+        == uses
+    )
+
+
+def test_hints_show_the_types_that_are_not_written(editor: Editor) -> None:
+    """Behind the name."""
+    editor.show(TYPED)
+    hints = editor.ask(
+        "textDocument/inlayHint", range=place(TYPED, TYPED.partition("\n  await note")[0])
+    )
+    assert [(one["position"], one["label"]) for one in hints] == [
+        (at(TYPED, "decision", 8), ": Decision")
+    ]

@@ -35,7 +35,7 @@ class Backoff:
 
 @node
 class Retry:
-    """``retry 5 ...``; attempts in all, 1 for ``retry never``. Also the body of a policy."""
+    """``retry 5 ...``; attempts in all. Also the body of a policy."""
 
     span: Span
     attempts: int
@@ -202,11 +202,12 @@ class Undo:
 
 @node
 class SignalDef:
-    """``signal name(params)``."""
+    """``signal name(params)``, or ``signal name: Record``."""
 
     span: Span
     name: Ident
     params: tuple[Param, ...]
+    record: TypeRef | None = None
 
 
 @node

@@ -243,11 +243,12 @@ class OnArm:
 
 @node
 class AfterArm:
-    """``after e { }`` of a ``race``."""
+    """``after e { }`` or ``after until e { }`` of a ``race``."""
 
     span: Span
     value: Expr
     block: Block
+    until: bool = False
 
 
 @node

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.lang.check import constants
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import did_you_mean, nearest
+from raftoral.lang.diagnostics import did_you_mean
 from raftoral.lang.types import show
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ def arguments(
     """Return the IR of all arguments in the order of ``params``, defaults filled in."""
     names = list(params)
     given: dict[str, Node] = {}
+    reports = len(c.diagnostics)
     for place, arg in enumerate(args):
         if arg.name is None and named:
             c.expr(arg.value)
@@ -43,21 +44,21 @@ def arguments(
             c.error("RWF0204", message, arg.span, "one too many")
             continue
         name = names[place] if arg.name is None else arg.name.text
-        param = params.get(name)
+        param = params[name] if arg.name is None else c.definitions.mention(arg.name, params)
         if param is None:
-            _, ir = c.expr(arg.value)
+            c.expr(arg.value)
             label = did_you_mean(name, names, f"{what} has no such argument")
-            c.error("RWF0203", f"{what} has no `{name}`", arg.span, label)
-            meant = nearest(name, names)
-            if meant is not None:
-                given.setdefault(meant, ir)  # so that it is not missing too
+            c.error("RWF0203", f"{what} has no `{name}`", (arg.name or arg).span, label)
             continue
         if name in given:
             c.error("RWF0120", f"`{name}` is given twice", arg.span, "again")
         declared = param.name.span if param.home is c.definitions else None
         given[name] = c.value(arg.value, param.type, f"`{name}` of {what}", declared)
-    _fill(c, given, params, what, span)
-    return [given[name] for name in names]
+    if (
+        len(given) == len(args) or len(c.diagnostics) == reports
+    ):  # Else a wrong one may be what is missing.
+        _fill(c, given, params, what, span)
+    return [given.get(name) or const(None) for name in names]
 
 
 def _fill(

@@ -28,6 +28,7 @@ from raftoral.lang.types import (
     OutcomeType,
     Type,
     common,
+    fits,
     show,
 )
 
@@ -73,6 +74,10 @@ class Body(Expressions):
         self.output: Type = NOTHING
         self.inputs: dict[str, Field] = {}
         self.updates: dict[str, Type] = {}
+        self.carried: dict[str, Type] = {}
+        """The records that signals carry."""
+        self.known_at_end = self.known
+        """What was known at the end of the last block. ``slot.=`` says that a variable was given a value."""
         self.number = 0
         self.spans: list[Span] = []
         self.block_depth = 0
@@ -124,9 +129,16 @@ class Body(Expressions):
             leaves = leaves or left
         if new:
             self.close_block()
-        self.known = before
+        self.known_at_end, self.known = self.known, before
+        self.forget(block)
         self.block_depth -= 1
         return nodes, leaves
+
+    def forget(self, node: ast.Block | ast.Assign) -> None:
+        """Forget what tests have shown of the variables that are assigned anywhere in a piece of code."""
+        if self.known:
+            slots = {str(one.slot) for name in _assigned(node) if (one := self.scope.find(name))}
+            self.known = frozenset(key for key in self.known if key.partition(".")[0] not in slots)
 
     def close_block(self) -> None:
         """Forget the variables of the innermost block; note how far they were in sight."""
@@ -332,7 +344,7 @@ class Body(Expressions):
         if node.type is not None:
             kind = self.type_of(node.type)
             return kind, self.value(node.value, kind, what, node.type.span)
-        kind, ir = self.expr(node.value)
+        kind, ir = self.untested(node.value) if changes else self.expr(node.value)
         if changes and _is_open(kind):
             self.diagnostics.error(
                 "RWF0219",
@@ -361,7 +373,11 @@ class Body(Expressions):
             self.expr(node.value)
             self.unknown_target(name)
             return None
-        ir = self.value(node.value, variable.type, f"`{name.text}`", variable.name.span)
+        kind, ir = self.expr(node.value, variable.type)
+        self.must_fit(node.value, kind, variable.type, f"`{name.text}`", variable.name.span)
+        self.forget(node)
+        if isinstance(variable.type, OptionalType) and fits(kind, variable.type.item):
+            self.known |= {f"{variable.slot}.="}
         if variable.role in ("var", "checkpoint") and variable.branch != self.scope.branch:
             self.diagnostics.error(
                 "RWF0320",
@@ -430,6 +446,19 @@ def _declared(block: ast.Block) -> Iterable[str]:
                 yield text
             case _:
                 pass
+
+
+def _assigned(node: object) -> Iterator[str]:
+    todo = [node]
+    while todo:
+        match todo.pop():
+            case ast.Assign(_, name):
+                yield name.text
+            case tuple() as several:
+                todo += several
+            case other:
+                parts = ("statements", "block", "arms", "otherwise", "cases", "catches", "final")
+                todo += filter(None, (getattr(other, part, None) for part in parts))
 
 
 def _is_open(kind: Type) -> bool:

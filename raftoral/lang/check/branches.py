@@ -9,7 +9,16 @@ from raftoral.lang.check import waits
 from raftoral.lang.check.giving import Giving
 from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Label
-from raftoral.lang.types import DURATION, INT, NOTHING, OutcomeType, RecordType, Type, optional
+from raftoral.lang.types import (
+    DURATION,
+    INT,
+    NOTHING,
+    TIMESTAMP,
+    OutcomeType,
+    RecordType,
+    Type,
+    optional,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -153,9 +162,9 @@ def _arm(
                 own.kinds.append((kind, arm.name.span))
             return ir, False
         case ast.AfterArm(_, value, block):
-            pause = b.value(value, DURATION, "what `after` waits for")
+            pause = b.value(value, TIMESTAMP if arm.until else DURATION, "what `after` waits for")
             body, leaves = b.branch(block, before, after)
-            return ["after", pause, body], leaves
+            return ["until" if arm.until else "after", pause, body], leaves
         case ast.OnArm():
             b.scope.open()
             waited = waits.source(b, arm)

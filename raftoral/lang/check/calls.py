@@ -11,12 +11,14 @@ from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.definitions import ERRORS
 from raftoral.lang.diagnostics import did_you_mean
+from raftoral.lang.source import Span
 from raftoral.lang.types import (
     BOOL,
     STRING,
     UNKNOWN,
     ErrorType,
     ListType,
+    OptionalType,
     RecordType,
     ordered,
     show,
@@ -25,7 +27,6 @@ from raftoral.lang.types import (
 if TYPE_CHECKING:
     from raftoral.lang.check.expressions import Expressions
     from raftoral.lang.definitions import Definitions, Function
-    from raftoral.lang.source import Span
 
 
 def call(c: Expressions, node: ast.Call) -> Typed:
@@ -77,9 +78,16 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
     visit_args(c, node)
     if name in c.definitions.activities:
         return effect_in_expression(c, span, name)
-    known = [*c.definitions.functions, *NAMES]
-    hint = _HINTS.get(name)
-    label = f"`{hint}`" if hint else did_you_mean(name, known, "not defined")
+    if f"signal {name}" in c.shapes:
+        return c.error(
+            "RWF0301",
+            f"`{name}` is a signal, not a function",
+            span,
+            f"wait for it: `await {name} as x`",
+        )
+    label = _HINTS.get(name) or did_you_mean(
+        name, [*c.definitions.functions, *NAMES], "not defined"
+    )
     return c.error("RWF0201", f"cannot find function `{name}`", span, label)
 
 
@@ -102,10 +110,12 @@ def call_member(c: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
     if c.definitions.find("activities", name) is not None:
         return effect_in_expression(c, callee.span, name)
     known = [*c.definitions.names("activities"), *c.definitions.names("functions")]
-    label = did_you_mean(name, known, "values have no methods")
+    label = did_you_mean(name, known, _HINTS.get(callee.name.text, "values have no methods"))
     if callee.name.text in (*BUILTINS, "sort"):
         label = f"write `{callee.name.text}(...)` with the value as an argument"
-    return c.error("RWF0201", "only functions are called in expressions", callee.span, label)
+    return c.error(
+        "RWF0201", f"cannot find function `{name or callee.name.text}`", callee.span, label
+    )
 
 
 def effect_in_expression(c: Expressions, span: Span, name: str) -> Typed:
@@ -140,9 +150,13 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
     try:
         meaning = rule(types)
     except Misfit as misfit:
-        return c.error("RWF0210", str(misfit), node.span)
-    if meaning.swapped:
-        nodes.reverse()
+        maybe = any(isinstance(each, OptionalType) for each in types)
+        return c.error(
+            "RWF0210",
+            str(misfit),
+            node.span,
+            "it may be none: test it before, or give a default with `??`" * maybe,
+        )
     if meaning.gathered:
         nodes = [["list", nodes]]
     return meaning.result, do(meaning.primitive, *nodes, *map(const, meaning.more))
@@ -159,7 +173,9 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
     for arg in node.args[1:]:
         name = arg.name.text if arg.name else ""
         if name == "by" and isinstance(arg.value, ast.Literal):
-            by = str(arg.value.value)
+            by, (start, end) = str(arg.value.value), arg.value.span
+            if isinstance(kind, ListType) and (record := c.shape(kind.item)):
+                c.definitions.mention(ast.Ident(Span(start + 1, end - 1), by), record.fields)
         elif name == "descending":
             descending = c.value(arg.value, BOOL, "`descending`")
         else:
@@ -214,8 +230,16 @@ def make(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
 
 
 _HINTS: Final = {
-    "count_if": "count", "length": "len", "size": "len", "str": "text", "string": "text",
-    "int": "whole", "format": '"{...}"', "strip": "trim", "map": "[f(x) for x in xs]",
-    "filter": "[x for x in xs if c]", "print": "log", "format_duration": "text",
-    "zip": "[... for i, x in xs]", "now": "an activity", "uuid": "an activity",
-}  # fmt: skip
+    "format": 'a text takes values in braces: `"order {id}"`',
+    "map": "write `[f(x) for x in xs]`",
+    "filter": "write `[x for x in xs if c]`",
+    "zip": "write `[... ys[i] for i, x in xs]`",
+    **dict.fromkeys(
+        ("now", "Now", "utcnow", "today", "time"),
+        "a workflow has no clock: use `self.started`, or an activity: `compute t = clock.now()`",
+    ),
+    **dict.fromkeys(
+        ("uuid", "uuid4", "random", "randint", "randomUUID"),
+        "a replay could not repeat chance: use `self.id`, or an activity: `compute id = ids.new()`",
+    ),
+}

@@ -123,7 +123,7 @@ def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node |
         message = "the fields of a record are known by their names"
         c.error("RWF0203", message, entry.key.span, "this key is computed")
         return None
-    field = shape.fields.get(entry.key.text)
+    field = c.definitions.mention(entry.key, shape.fields)
     if field is None:
         c.expr(entry.value)
         message = f"`{show(kind)}` has no field `{entry.key.text}`"

@@ -59,25 +59,31 @@ def _hides(b: Body, span: Span, word: str) -> None:
 def choice(b: Body, node: ast.If) -> Checked:
     """Return the IR of an `if`."""
     before, after = b.steps, dict(b.steps)
-    outer = b.known
+    ends: list[frozenset[str]] = []
     arms: Node = []
     all_leave = True
     for arm in node.arms:
         condition = b.value(arm.condition, BOOL, "a condition")
         yes, no = b.facts(arm.condition)
-        with b.knowing(yes):
-            block, leaves = b.branch(arm.block, before, after)
+        known, b.known = b.known, b.known | yes
+        block, leaves = b.branch(arm.block, before, after)
+        ends += [] if leaves else [b.known_at_end]
         arms.append([condition, block])
         all_leave = all_leave and leaves
         # The next arm, and what follows if this one leaves, know that the condition failed.
-        b.known |= no
+        b.known = known | no
     otherwise: Node | None = None
     whole = False
     if node.otherwise is not None:
         otherwise, leaves = b.branch(node.otherwise, before, after)
         whole = all_leave and leaves
-    if not all_leave:
-        b.known = outer
+        ends += [] if leaves else [b.known_at_end]
+    else:
+        ends.append(b.known)
+    # What was tested on one way, and was tested or given a value on all others: `if x is none { x = 0 }`.
+    b.known = frozenset(
+        key for one in ends for key in one if all({key, f"{key}.="} & end for end in ends)
+    )
     b.steps = after
     return ["if", arms, otherwise], whole
 
@@ -111,8 +117,9 @@ def match(b: Body, node: ast.Match) -> Checked:
         cases.append([tested.ir, guard, block])
         leaves = leaves and left
     b.steps = after
-    whole = told or _whole(b, cover, node, rows, kind)
-    return ["match", subject, slot, cases], leaves and whole
+    if not told:
+        _whole(b, cover, node, rows, kind)
+    return ["match", subject, slot, cases], leaves and bool(cases)
 
 
 def _bind(b: Body, cover: Coverage | None, tested: Tested, rows: list[Row], kind: Type) -> None:
@@ -144,15 +151,15 @@ def _reached(
     return True
 
 
-def _whole(b: Body, cover: Coverage, node: ast.Match, rows: list[Row], kind: Type) -> bool:
-    """Return whether every value has a case; report one that has none."""
+def _whole(b: Body, cover: Coverage, node: ast.Match, rows: list[Row], kind: Type) -> None:
+    """Report a value that has no case."""
     try:
         missing = cover.missing(rows, [kind])
     except TooComplex:
         b.error("RWF0403", "these patterns are too many to be worked out", node.span)
-        return True
+        return
     if missing is None:
-        return True
+        return
     keyword = Span(node.span.start, node.span.start + 5)
     example = missing[0]
     b.diagnostics.error(
@@ -162,7 +169,6 @@ def _whole(b: Body, cover: Coverage, node: ast.Match, rows: list[Row], kind: Typ
         f"add `case {example} {{ ... }}`",
         help=() if example == "_" else ("or `case _ { ... }` for all that are left",),
     )
-    return False
 
 
 # ------------------------------------------------------------------ failures
@@ -196,7 +202,8 @@ def catch(b: Body, node: ast.Catch, whole: ast.Try) -> tuple[Node, bool]:
     b.scope.open()
     slot = None
     if node.variable is not None:
-        kind = ErrorType(names[0] if len(node.names) == 1 and names else None)
+        kind: Type = ErrorType(names[0]) if len(names) == 1 else ErrorType(None, tuple(names))
+        kind = kind if len(names) == len(node.names) else UNKNOWN
         slot = b.declare(node.variable, kind, "catch").slot
     block, leaves = b.block(node.block)
     b.close_block()

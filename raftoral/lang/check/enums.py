@@ -51,7 +51,7 @@ def case(
 ) -> Typed:
     """Return type and IR of a case; ``args`` is None where it is written without parentheses."""
     kind = EnumType(enum.name.text)
-    shape = enum.cases.get(name.text)
+    shape = c.definitions.mention(name, enum.cases)
     if shape is None:
         for arg in args or ():
             c.expr(arg.value)

@@ -14,7 +14,7 @@ from raftoral.lang.builtins import NAMES
 from raftoral.lang.check import calls, constants, containers, enums, operators, patterns
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.check.operators import literal_type
-from raftoral.lang.diagnostics import Diagnostics, Fix, Label, did_you_mean, inserting
+from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Meant, did_you_mean, inserting
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -65,6 +65,7 @@ class Expressions:
         self.definitions = definitions
         self.diagnostics = diagnostics
         self.scope = scope
+        definitions.scopes.append(scope)
         self.pure = pure
         self.shapes: dict[str, Shape] = {}
         """What has fields beside records: the payloads of signals, what a `parallel` gives."""
@@ -96,8 +97,29 @@ class Expressions:
     def value(self, node: ast.Expr, target: Type, what: str, declared: Span | None = None) -> Node:
         """Return the IR of an expression that must fit ``target``; a mismatch is reported."""
         kind, ir = self.expr(node, target)
+        self.must_fit(node, kind, target, what, declared)
+        return ir
+
+    def untested(self, node: ast.Expr) -> Typed:
+        """Return `expr`, but for a `var` or a checkpoint the type that it has without any test.
+
+        So a default or a `?.` that a test has made needless means what it always meant.
+        """
+        path, known = self.path(node) or "0", self.known
+        if path in known and self.scope.everything[int(path.partition(".")[0]) - 1].role in (
+            "var",
+            "checkpoint",
+        ):
+            self.known -= {path}
+        found, self.known = self.expr(node), known
+        return found
+
+    def must_fit(
+        self, node: ast.Expr, kind: Type, target: Type, what: str, declared: Span | None
+    ) -> None:
+        """Report an expression whose type does not fit ``target``."""
         if fits(kind, target):
-            return ir
+            return
         code, message, notes = "RWF0210", f"{what} is {show(target)}, not {show(kind)}", ()
         help_: tuple[str, ...] = ()
         fixes: tuple[Fix, ...] = ()
@@ -120,7 +142,6 @@ class Expressions:
         self.diagnostics.error(
             code, message, node.span, label, labels=labels, help=help_, notes=notes, fixes=fixes
         )
-        return ir
 
     def constant(
         self, node: ast.Expr, target: Type, what: str, home: Definitions | None = None
@@ -153,7 +174,7 @@ class Expressions:
         try:
             yield
         finally:
-            self.known = before
+            self.known &= before
 
     # -------------------------------------------------------------- what is known not to be none
     def facts(
@@ -186,7 +207,7 @@ class Expressions:
                 return nothing, nothing
 
     def path(self, node: ast.Expr) -> str | None:
-        """Return a key for a value that cannot change: a name and fields; None for others."""
+        """Return a key for a name and its fields; None for others."""
         names: list[str] = []
         while isinstance(node, ast.Member):
             names.append(node.name.text)
@@ -194,7 +215,7 @@ class Expressions:
         if not isinstance(node, ast.Name):
             return None
         variable = self.scope.find(node.name)
-        if variable is None or variable.role in ("var", "checkpoint"):
+        if variable is None:
             return None
         return ".".join((str(variable.slot), *reversed(names)))
 
@@ -312,6 +333,10 @@ class Expressions:
             return self.error("RWF0210", message, node.span)
         known = [*home.constants, *home.records, *home.enums, *home.errors]
         label = did_you_mean(name, [*known, "none", "true", "false"], "not defined")
+        label = next(
+            (Meant(f"{enum}.{name}") for enum, one in home.enums.items() if name in one.cases),
+            label,
+        )
         return self.error("RWF0201", f"cannot find `{name}`", node.span, label)
 
     def shape(self, kind: Type) -> Shape | None:
@@ -334,7 +359,7 @@ class Expressions:
             home = self.imported(node.base.name)
             if home is not None:
                 return self._behind_import(node, home)
-        kind, base = self.expr(node.base)
+        kind, base = (self.untested if node.optional else self.expr)(node.base)
         name = node.name.text
         maybe = isinstance(kind, OptionalType)
         if maybe and not node.optional:
@@ -353,7 +378,7 @@ class Expressions:
             if inner == UNKNOWN:
                 return UNKNOWN, const(None)
             return self._no_fields(node, inner)
-        found = shape.fields.get(name)
+        found = self.definitions.mention(node.name, shape.fields)
         if found is None:
             label = did_you_mean(name, shape.fields, f"{shape.name.text} has no such field")
             message = f"`{show(inner)}` has no field `{name}`"
@@ -367,7 +392,7 @@ class Expressions:
         if self.own is None:
             message = "`self` is the run, and there is none here"
             return self.error("RWF0201", message, node.base.span, "hand the value over instead")
-        kind = self.own.get(name)
+        kind = self.definitions.mention(node.name, self.own)
         if kind is None:
             label = did_you_mean(name, self.own, f"it has {', '.join(self.own)}")
             return self.error("RWF0203", f"`self` has no `.{name}`", node.name.span, label)
@@ -375,6 +400,9 @@ class Expressions:
 
     def _behind_import(self, node: ast.Member, home: Definitions) -> Typed:
         name = node.name.text
+        self.definitions.mention(
+            node.name, dict.fromkeys([*home.functions, *home.constants, *home.records, *home.enums])
+        )
         if name in home.functions:
             message = f"`{name}` is a function; call it: `{name}(...)`"
             return self.error("RWF0210", message, node.span)
@@ -387,7 +415,10 @@ class Expressions:
         if isinstance(kind, EnumType | OutcomeType):
             message = f"which fields {show(kind)} has depends on its case"
             return self.error("RWF0203", message, node.name.span, "read them in a `match`")
-        if isinstance(kind, CallbackType) and name == "token":
+        if (
+            isinstance(kind, CallbackType)
+            and self.definitions.mention(node.name, {"token": STRING}) is not None
+        ):
             _, base = self.expr(node.base)
             return STRING, ["token", base]
         if isinstance(kind, MapType):
@@ -400,15 +431,25 @@ class Expressions:
 
     def _error_field(self, node: ast.Member, kind: ErrorType, base: Node) -> Typed:
         name = node.name.text
-        fields: dict[str, Type] = dict(_ERROR_FIELDS)
-        shape = self.definitions.known.errors.get(kind.name or "")
-        if shape is not None:
-            fields |= {f: field.type for f, field in shape.fields.items()}
-        if name in fields:
-            return fields[name], ["error_field", base, name]
-        label = did_you_mean(name, fields, "not a field of this error")
-        if kind.name is None:
-            label = "several errors are possible here; catch one by its name"
+        shapes = map(self.definitions.known.errors.get, kind.among or [kind.name or ""])
+        first, *others = [{} if one is None else one.fields for one in shapes]
+        shared = {
+            key: one
+            for key, one in first.items()
+            if all(key in each and each[key].type == one.type for each in others)
+        }
+        for fields in (first, *others):
+            self.definitions.mention(
+                node.name, {**_ERROR_FIELDS, **{key: fields[key] for key in shared}}
+            )
+        if name in shared or name in _ERROR_FIELDS:
+            return _ERROR_FIELDS.get(name) or shared[name].type, ["error_field", base, name]
+        why = (
+            "not a field of this error"
+            if kind.name
+            else "not all errors that are caught here have it, with one type"
+        )
+        label = did_you_mean(name, [*shared, *_ERROR_FIELDS], why)
         return self.error("RWF0203", f"the error has no field `{name}`", node.name.span, label)
 
     def _subscript(self, node: ast.Subscript) -> Typed:

@@ -40,6 +40,7 @@ def number_of(b: Body, key: str) -> int:
 
 def loop_while(b: Body, node: ast.While) -> Node:
     """Return the IR of a `while`."""
+    b.forget(node.block)  # An earlier turn may have assigned it.
     condition = b.value(node.condition, BOOL, "a condition")
     limit = const(0)
     if node.limit is None:
@@ -63,6 +64,7 @@ def loop_while(b: Body, node: ast.While) -> Node:
 def loop_for(b: Body, node: ast.For) -> Node:
     """Return the IR of a `for`."""
     index, kind, source = containers.gone_through(b, node.index, node.source)
+    b.forget(node.block)
     b.scope.open()
     index_slot = None if node.index is None else b.declare(node.index, index, "loop").slot
     variable = b.declare(node.variable, kind, "loop")

@@ -90,7 +90,7 @@ def logic(c: Expressions, node: ast.Binary) -> Typed:
 
 def otherwise(c: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of ``a ?? b``."""
-    left, a = c.expr(node.left)
+    left, a = c.untested(node.left)
     right, b = c.expr(node.right, required(left))
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
         message = f"{show(left)} is never none, so `??` has nothing to do"

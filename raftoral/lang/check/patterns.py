@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lang import ast
 from raftoral.lang.check.coverage import WILD, Con, Space
-from raftoral.lang.diagnostics import did_you_mean
+from raftoral.lang.diagnostics import Meant, did_you_mean
 from raftoral.lang.ir import encode_value
 from raftoral.lang.node import node
+from raftoral.lang.source import Span
 from raftoral.lang.types import (
     BOOL,
     JSON,
@@ -137,7 +138,10 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Te
             message = f"a pattern names a case: `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
             c.error("RWF0203", message, node.name.span)
             return Tested(["any"], WILD, [])
-        case = enum.cases.get(parts[1])
+        end = node.name.span.end
+        case = c.definitions.mention(
+            ast.Ident(Span(end - len(parts[1]), end), parts[1]), enum.cases
+        )
         if case is None:
             label = did_you_mean(parts[1], enum.cases, f"it has {', '.join(enum.cases)}")
             message = f"enum `{parts[0]}` has no case `{parts[1]}`"
@@ -156,7 +160,7 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Te
         if parts[0] in home.constants:
             label = "a constant; compare with `==` in a guard"
         if isinstance(inner, EnumType) and parts[0] in c.definitions.known.enums[inner.name].cases:
-            label = f"did you mean `{inner.name}.{parts[0]}`?"
+            label = Meant(f"{inner.name}.{parts[0]}")
         if isinstance(inner, OutcomeType) and parts[0] in outcome_cases(inner.item):
             label = f"did you mean `outcome.{parts[0]}`?"
         c.error("RWF0203", f"there is no record or enum `{parts[0]}`", node.name.span, label)
@@ -183,7 +187,7 @@ def _fields(
     seen: set[str] = set()
     for one in node.fields or ():
         name = one.name.text
-        field = shape.fields.get(name)
+        field = c.definitions.mention(one.name, shape.fields)
         if field is None:
             label = did_you_mean(name, shape.fields, f"it has {', '.join(shape.fields) or 'none'}")
             c.error("RWF0203", f"`{node.name.text}` has no field `{name}`", one.name.span, label)

@@ -17,12 +17,12 @@ from raftoral.lang.check.functions import Functions, check_calls, check_function
 from raftoral.lang.check.size import check_size
 from raftoral.lang.check.units import unit_of
 from raftoral.lang.check.workflows import Workflow
-from raftoral.lang.definitions import Definitions, Known
+from raftoral.lang.definitions import Definitions, Known, Mention
 from raftoral.lang.diagnostics import Diagnostics, Enough
 from raftoral.lang.imports import FILES_MAX, path_of
 from raftoral.lang.parse import TEXT_BYTES_MAX, parse
 from raftoral.lang.scope import Scope
-from raftoral.lang.types import DURATION, show
+from raftoral.lang.types import DURATION, UNKNOWN, show
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,7 +41,8 @@ class Program:
         self.sources: dict[str, Source] = {}
         """The imported files, by their path."""
         self.types: dict[Span, str] = {}
-        """The types of the values of workflows, by where their names are declared."""
+        """The types of the values of the first file, by where their names are declared."""
+        self.mentions: list[Mention] = []
         self.workflows: list[Workflow] = []
         """What the checker knows of each of `units`."""
         self.functions: Functions = {}
@@ -59,11 +60,11 @@ class Program:
         bodies = self.workflows = [
             Workflow(w, definitions, diagnostics) for w in definitions.workflows
         ]
-        for body in bodies:
-            for variable in body.scope.everything:
-                self.types[variable.name.span] = show(variable.type)
         if definitions.tests:
             self._check_tests(definitions, diagnostics, bodies)
+        self.mentions = definitions.mentions
+        values = (one for scope in definitions.scopes for one in scope.everything)
+        self.types = {one.name.span: show(one.type) for one in values if one.type != UNKNOWN}
         for alias, item in _imports(tree).items():
             if alias not in definitions.used:
                 message = f"nothing of `{alias}` is used"

@@ -123,7 +123,7 @@ def _race(ways: Node) -> Size:
         if way[0] == "branch":
             beside += _block(way[2])
         else:
-            beside += Size(2) if way[0] == "after" else _source(way[2])
+            beside += Size(2) if way[0] != "on" else _source(way[2])
             won |= _block(way[-1])
     return beside + won
 

@@ -72,7 +72,7 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node
         return ["callback", variable.slot, slot]
     if f"update {name.text}" in b.shapes:
         return _update(b, node)
-    kind: Type = RecordType(f"signal {name.text}")
+    kind = b.carried.get(name.text, RecordType(f"signal {name.text}"))
     if f"signal {name.text}" not in b.shapes:
         _unknown(b, node)
         kind = UNKNOWN
@@ -129,6 +129,11 @@ def _unknown(b: Body, node: ast.Await | ast.OnArm) -> None:
         if (v := b.scope.find(one)) is not None and isinstance(v.type, CallbackType)
     ]  # fmt: skip
     label = did_you_mean(name.text, known, "not declared")
-    help_ = (f"declare it at the top: `signal {name.text}(...)`",)
+    help_ = (f"declare it at the top: `signal {name.text}(...)`",) * (label == "not declared")
+    if b.scope.find(name.text) is not None:
+        label, help_ = (
+            "this is a value",
+            ("`compute` and `call` wait by themselves; `start` does not wait",),
+        )
     message = f"there is no signal `{name.text}`"
     b.diagnostics.error("RWF0203", message, name.span, label, help=help_)

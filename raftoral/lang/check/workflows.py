@@ -13,7 +13,7 @@ from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Diagnostics, Enough, Label, did_you_mean
 from raftoral.lang.ir import encode_value
 from raftoral.lang.scope import Scope
-from raftoral.lang.types import INT, NOTHING, STRING, TIMESTAMP, OptionalType, Type
+from raftoral.lang.types import INT, NOTHING, STRING, TIMESTAMP, UNKNOWN, OptionalType, Type, show
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,6 +65,9 @@ class Workflow(Body):
         """Enter the signals and updates of a workflow, wherever they are used."""
         for one in statements:
             match one:
+                case ast.SignalDef(_, name, _, ast.TypeRef() as record):
+                    self.mailbox("signal", name, ())
+                    self.carry(name, record)
                 case ast.SignalDef(_, name, params):
                     self.mailbox("signal", name, params)
                 case ast.UpdateDef(_, name, params, result):
@@ -85,6 +88,16 @@ class Workflow(Body):
         self.shapes[f"{word} {name.text}"] = Shape(name, fields)
         for field in fields.values():
             self.default(field)
+
+    def carry(self, signal: ast.Ident, record: ast.TypeRef) -> None:
+        """Give a signal the fields of a record. Its senders notice no difference."""
+        kind = self.type_of(record)
+        if (shape := self.shape(kind)) is not None:
+            self.shapes[f"signal {signal.text}"] = Shape(signal, shape.fields)
+        elif kind != UNKNOWN:
+            label = f"or has fields of its own: `signal {signal.text}(value: {show(kind)})`"
+            kind, _ = self.error("RWF0210", "a signal carries a record", record.span, label)
+        self.carried[signal.text] = kind
 
     def default(self, field: Field) -> list[Any]:
         """Return the default of a field as the IR keeps it."""

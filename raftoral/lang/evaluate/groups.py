@@ -13,7 +13,7 @@ from raftoral.lang.evaluate import effects
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.flows import turn_key
 from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, Sound, beside
-from raftoral.replay.effects import ForEach, Parallel, Race, Saga, Sleep, undo_now
+from raftoral.replay.effects import ForEach, Parallel, Race, Saga, Sleep, SleepUntil, undo_now
 from raftoral.replay.effects.branches import DONE, FAILED, TOO_MANY
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import BRANCHES_MAX
@@ -213,9 +213,9 @@ def _way(c: Compiler, way: Node, noting: Noting, number: int) -> tuple[str, Any,
         case ["branch", name, block]:
             flow = c.flow(block)
             return name, lambda f: branch(flow, beside(f)), noting.way(number, _dropped), None
-        case ["after", pause, block]:
-            span = c.expr(pause)
-            return "after", lambda f: Sleep(span(f)), _dropped, noting.way(number, c.flow(block))
+        case ["after" | "until" as word, pause, block]:
+            time, timer = c.expr(pause), Sleep if word == "after" else SleepUntil
+            return "after", lambda f: timer(time(f)), _dropped, noting.way(number, c.flow(block))
         case ["on", name, source, block]:
             make, accept = effects.wait(c, source)
             return name, make, accept or _dropped, noting.way(number, c.flow(block))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, assert_ne
 
 from raftoral.errors import UsageError
 from raftoral.lang import ast
+from raftoral.lang.source import QUIET
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 
 DEPTH_MAX: Final = 32
 
-_NOISE = re.compile(r'("""[\s\S]*?"""|"(?:\\.|[^"\\\n])*")|#[^\n]*')
 _COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 
 Kind: TypeAlias = Literal[
@@ -217,12 +217,12 @@ class _Reader:
         text = self._text[start:end].strip()
         if "\n" not in text:
             return text
-        plain = _NOISE.sub(lambda found: found[1] or "", text)
+        plain = QUIET.sub(lambda found: found[0] * (found[0][0] != "#"), text)
         return _COMMA.sub(r"\1", " ".join(plain.split()))
 
     def _balanced(self, start: int, end: int) -> tuple[int, int]:
         """Take parentheses in that are no part of a node: `(a + b) * c` begins at `a`."""
-        quiet = _NOISE.sub(lambda found: " " * len(found[0]), self._text[start:end])
+        quiet = QUIET.sub(lambda found: " " * len(found[0]), self._text[start:end])
         depth = lowest = 0
         for sign in quiet:
             depth += (sign == "(") - (sign == ")")
@@ -384,6 +384,6 @@ class _Reader:
                 label = source.text + ("" if name_ is None else f" as {name_.text}")
                 return Way(f"on {label}", self.block(block))
             case ast.AfterArm(_, value, block):
-                return Way(f"after {self.text(value)}", self.block(block))
+                return Way(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))
             case _:
                 assert_never(arm)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.lang import ast
 from raftoral.lang.tree import literals
-from raftoral.lang.tree.statements import Statements
+from raftoral.lang.tree.statements import Statements, retry_of
 from raftoral.lang.tree.tokens import at, dotted, ident, last, span
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Definitions(Statements):
         return ast.ErrorDef(span(c[0], c[-1]), ident(c[1]), tuple(c[3:-1]))
 
     def policy_def(self, c: list[Any]) -> ast.PolicyDef:
-        return ast.PolicyDef(span(c[0], c[3]), ident(c[1]), c[3])
+        return ast.PolicyDef(span(c[0], c[3]), ident(c[1]), retry_of(c[3], []))
 
     def field(self, c: list[Any]) -> ast.Param:
         return ast.Param(span(c[0], c[1] if c[2] is None else c[2]), c[0], c[1], c[2])
@@ -108,12 +108,12 @@ class Definitions(Statements):
     def workflow_def(self, c: list[Any]) -> ast.WorkflowDef:
         version = None if c[3] is None else literals.whole(c[3])
         where = span(c[0], c[1] if c[3] is None else c[3])
-        return ast.WorkflowDef(
-            where, c[1], version, c[5], c[8], c[9] or (), c[10] or (), block=c[11]
-        )
+        raises = tuple(name for one in c[9:-1] if type(one) is tuple for name in one)
+        search = tuple(name for one in c[9:-1] if type(one) is list for name in one)
+        return ast.WorkflowDef(where, c[1], version, c[5], c[8], raises, search, block=c[-1])
 
-    def search(self, c: list[Any]) -> tuple[Ident, ...]:
-        return tuple(map(ident, c))
+    def search(self, c: list[Any]) -> list[Ident]:
+        return [*map(ident, c[1::2])]
 
     # types
     def type_ref(self, c: list[Any]) -> ast.TypeRef:

@@ -76,7 +76,12 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
         if escape is not None:
             parts.append(_escape(escape, here))
         elif brace is not None:
-            report("RWF0007", "this brace has no partner", here, "write `\\{` for a brace")
+            report(
+                "RWF0007",
+                "this brace has no partner",
+                here,
+                "a value stands between `{` and `}`; write `\\{` for a brace",
+            )
         elif not hole.strip():
             report("RWF0007", "this hole is empty", here, "write `\\{\\}` for braces")
         else:

@@ -7,13 +7,23 @@ from typing import TYPE_CHECKING, Any
 from lark import Token
 
 from raftoral.lang import ast
+from raftoral.lang.node import changed, node
 from raftoral.lang.tree import literals
 from raftoral.lang.tree.expressions import Expressions
-from raftoral.lang.tree.tokens import at, ident, last, maybe, span
+from raftoral.lang.tree.tokens import at, ident, last, maybe, report, span
 
 if TYPE_CHECKING:
     from raftoral.lang.ast import Ident
     from raftoral.lang.source import Span
+
+
+@node
+class _Part:
+    """A word of a retry with what it says; `retry` itself has the number of attempts and the parts behind it."""
+
+    span: Span
+    word: str
+    value: Any
 
 
 class Statements(Expressions):
@@ -54,14 +64,14 @@ class Statements(Expressions):
     def compute_stmt(self, c: list[Any]) -> ast.ComputeStmt:
         name, kind = c[1] or (None, None)
         return ast.ComputeStmt(
-            span(c[0], last(c)), name, kind, c[2], c[4], tuple(c[6:-1]), compensate=c[-1]
+            span(c[0], last(c)), name, kind, c[2], c[4], _clauses(c[6:-1]), compensate=c[-1]
         )
 
     def binding(self, c: list[Any]) -> tuple[Ident, ast.TypeRef | None]:
         return ident(c[0]), c[1]
 
     def compensate(self, c: list[Any]) -> ast.Compensate:
-        return ast.Compensate(span(c[0], c[-1]), c[1], c[3], tuple(c[5:]))
+        return ast.Compensate(span(c[0], c[-1]), c[1], c[3], _clauses(c[5:]))
 
     def child_stmt(self, c: list[Any]) -> ast.ChildStmt:
         name, kind = c[1] or (None, None)
@@ -72,13 +82,20 @@ class Statements(Expressions):
         )
 
     def callback_stmt(self, c: list[Any]) -> ast.CallbackStmt:
-        return ast.CallbackStmt(span(c[0], c[-1]), ident(c[1]), c[3], tuple(c[4:]))
+        return ast.CallbackStmt(span(c[0], c[-1]), ident(c[1]), c[3], _clauses(c[4:]))
 
     def sleep_stmt(self, c: list[Any]) -> ast.Sleep:
         return ast.Sleep(span(c[0], c[2]), c[2], c[1] is not None)
 
     def await_stmt(self, c: list[Any]) -> ast.Await:
-        return ast.Await(span(c[0], last(c)), ident(c[1]), maybe(c[3]), c[5], c[7], c[9])
+        get = _options(c[2:-2]).get
+        if c[-1] is not None and get("timeout") is None:
+            report(
+                "RWF0220", "this `else` needs a `timeout`", at(c[-2]), "it runs when the time is up"
+            )
+        return ast.Await(
+            span(c[0], last(c)), ident(c[1]), maybe(get("as")), get("answer"), get("timeout"), c[-1]
+        )
 
     def log_stmt(self, c: list[Any]) -> ast.Log:
         return ast.Log(span(c[0], c[1]), c[1])
@@ -90,35 +107,28 @@ class Statements(Expressions):
         return ast.Undo(at(c[0]))
 
     # clauses
-    def retry(self, c: list[Any]) -> ast.Retry:
-        return ast.Retry(span(c[0], c[1]), *_retry_of(c[1]))
+    def retry(self, c: list[Any]) -> _Part:
+        return _Part(span(c[0], c[1]), "retry", c[1].value)
 
     def retry_policy(self, c: list[Any]) -> ast.RetryPolicy:
         return ast.RetryPolicy(span(c[0], c[1]), c[1])
 
-    def retry_body(self, c: list[Any]) -> ast.Retry:
-        count: Token = c[0]
-        attempts = 1 if count.value == "never" else literals.whole(count)
-        end = last(c[:2])
-        if c[2] is not None:
-            end = c[2][1]
-        if c[3]:
-            end = c[3][-1]
-        jitter = 0 if c[2] is None else c[2][0]
-        return ast.Retry(span(count, end), attempts, c[1], jitter, c[3] or ())
+    def retry_body(self, c: list[Any]) -> _Part:
+        return _Part(span(c[0], c[-1]), "retry", (literals.whole(c[0]), c[1:]))
 
-    def backoff(self, c: list[Any]) -> ast.Backoff:
-        factor = 200
-        if c[5] is not None:
-            factor = min(int(literals.exact(c[5].value, at(c[5])) * 100), 1_000_000)
-        return ast.Backoff(span(c[0], last(c)), c[1], c[3], factor)
+    def backoff(self, c: list[Any]) -> _Part:
+        where = span(c[0], last(c))
+        return _Part(where, "backoff", ast.Backoff(where, c[1], last(c), 200))
 
-    def jitter(self, c: list[Any]) -> tuple[int, Token]:
-        return literals.percent(c[0]), c[0]
+    def factor(self, c: list[Any]) -> _Part:
+        percent = min(int(literals.exact(c[1].value, at(c[1])) * 100), 1_000_000)
+        return _Part(span(*c), "factor", percent)
 
-    def retry_on(self, c: list[Any]) -> tuple[Ident, ...]:
-        names: tuple[Ident, ...] = c[0]
-        return names
+    def jitter(self, c: list[Any]) -> _Part:
+        return _Part(span(*c), "jitter", literals.percent(c[1]))
+
+    def retry_on(self, c: list[Any]) -> _Part:
+        return _Part(span(c[0], c[1][-1]), "on", c[1])
 
     def timeout(self, c: list[Any]) -> ast.Timeout:
         return ast.Timeout(span(c[0], c[1]), c[1])
@@ -142,6 +152,8 @@ class Statements(Expressions):
 
     # what a workflow declares in its body
     def signal_def(self, c: list[Any]) -> ast.SignalDef:
+        if c[2] == ":":
+            return ast.SignalDef(span(c[0], c[3]), ident(c[1]), (), c[3])
         return ast.SignalDef(span(c[0], c[-1]), ident(c[1]), c[3])
 
     def query_def(self, c: list[Any]) -> ast.QueryDef:
@@ -168,10 +180,14 @@ class Statements(Expressions):
 
     def for_stmt(self, c: list[Any]) -> ast.For:
         index, variable = c[1]
-        return ast.For(span(c[0], c[7]), index, variable, c[3], c[5], c[6], c[7])
+        words, fan = c[6] or [], None
+        get = _options([*filter(None, c[4:6]), *words[1:]]).get
+        if words:
+            fan = ast.Fan(span(words[0], words[-1]), *_bounds(get), maybe(get("collect")))
+        return ast.For(span(c[0], c[7]), index, variable, c[3], get("by"), fan, c[7])
 
-    def fan(self, c: list[Any]) -> ast.Fan:
-        return ast.Fan(span(c[0], last(c)), c[2], c[4], c[6], _place(c[7]), maybe(c[9]))
+    def fan(self, c: list[Any]) -> list[Any]:
+        return c
 
     def percent(self, c: list[Any]) -> ast.Share:
         return ast.Share(at(c[0]), literals.percent(c[0]))
@@ -189,9 +205,9 @@ class Statements(Expressions):
         return ast.Saga(span(c[0], c[1]), c[1])
 
     def parallel_stmt(self, c: list[Any]) -> ast.Parallel:
-        branches = tuple(x for x in c[11:] if type(x) is ast.Branch)
-        told, name = _place(c[7]), maybe(c[9])
-        return ast.Parallel(span(c[0], c[-1]), c[2], c[4], c[6], told, name, branches)
+        branches = tuple(x for x in c if type(x) is ast.Branch)
+        get = _options(c[1 : -2 - len(branches)]).get
+        return ast.Parallel(span(c[0], c[-1]), *_bounds(get), maybe(get("as")), branches)
 
     def branch(self, c: list[Any]) -> ast.Branch:
         return ast.Branch(span(c[0], c[2]), ident(c[1]), c[2])
@@ -200,15 +216,53 @@ class Statements(Expressions):
         return ast.Race(span(c[0], c[-1]), maybe(c[2]), tuple(c[4:-1]))
 
     def on_arm(self, c: list[Any]) -> ast.OnArm:
-        return ast.OnArm(span(c[0], c[6]), ident(c[1]), maybe(c[3]), c[5], c[6])
+        get = _options(c[2:-1]).get
+        return ast.OnArm(span(c[0], c[-1]), ident(c[1]), maybe(get("as")), get("answer"), c[-1])
 
     def after_arm(self, c: list[Any]) -> ast.AfterArm:
-        return ast.AfterArm(span(c[0], c[2]), c[1], c[2])
+        return ast.AfterArm(span(c[0], c[3]), c[2], c[3], c[1] is not None)
 
 
-def _place(word: Token | None) -> Span | None:
-    return None if word is None else at(word)
+def _options(c: list[Any]) -> dict[str, Any]:
+    """Return what stands behind each of some words, which may come in any order."""
+    found: dict[str, Any] = {}
+    rest = iter(c)
+    for word in rest:
+        _once(found, word.value, at(word), at(word) if word == "outcomes" else next(rest))
+    return found
 
 
-def _retry_of(body: ast.Retry) -> tuple[int, ast.Backoff | None, int, tuple[Ident, ...]]:
-    return body.attempts, body.backoff, body.jitter_percent, body.only
+def _once(found: dict[str, Any], word: str, where: Span, value: object) -> None:
+    if word in found:
+        report("RWF0120", "this clause is there twice", where, "again")
+    found[word] = value
+
+
+def _bounds(get: Any) -> tuple[Any, Any, Any, Any]:
+    return get("limit"), get("min"), get("tolerate"), get("outcomes")
+
+
+def _clauses(c: list[Any]) -> tuple[ast.Clause, ...]:
+    """Return the clauses of a step, with the parts of its retry together."""
+    apart = [one for one in c if type(one) is _Part and one.word != "retry"]
+    found = tuple(
+        retry_of(one, apart) if type(one) is _Part else one for one in c if one not in apart
+    )
+    if apart and not any(type(one) is ast.Retry for one in found):
+        message = f"`{apart[0].word}` needs `retry` with a number of attempts"
+        report("RWF0220", message, apart[0].span, "add `retry 3`")
+    return found
+
+
+def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
+    """Return a retry with the parts that follow it, and with those that stand ``apart``."""
+    attempts, parts = retry.value
+    found: dict[str, Any] = {}
+    for one in (*parts, *apart):
+        _once(found, one.word, one.span, one.value)
+    backoff = found.get("backoff")
+    if "factor" in found and (backoff is None or backoff.first is backoff.longest):
+        report("RWF0220", "a `factor` needs pauses that grow", retry.span, "write `backoff 1s..1m`")
+    elif "factor" in found:
+        backoff = changed(backoff, factor_percent=found["factor"])
+    return ast.Retry(retry.span, attempts, backoff, found.get("jitter", 0), found.get("on", ()))

@@ -1,0 +1,32 @@
+"""Characters with which no word begins: what is said about them, and what was meant."""
+
+from __future__ import annotations
+
+import unicodedata
+from typing import Final
+
+
+def look_alike(character: str) -> tuple[str, str]:
+    """Return what to say about a character that no word begins with."""
+    message = f"unreadable character {character!r}"
+    if character.isascii():
+        return message, "no word or sign begins here"
+    name = unicodedata.name(character, "no character")
+    meant = next((plain for plain, others in _ALIKE.items() if character in others), "")
+    meant = meant or unicodedata.normalize("NFKC", character)
+    message = f"{message}: U+{ord(character):04X} {name}"
+    if not meant.strip():
+        return message, "it looks like a blank, and is none"
+    if meant.isascii():
+        return message, f"it looks like `{meant}`, and is another one"
+    return message, "names have letters a to z, digits and `_`"
+
+
+_ALIKE: Final = {
+    "a": "аα", "c": "с", "d": "ԁ", "e": "е", "h": "һ", "i": "і", "j": "ј", "o": "оο", "p": "рρ",
+    "s": "ѕ", "u": "υ", "v": "ν", "x": "х", "y": "у", "A": "АΑ", "B": "ВΒ", "C": "С", "E": "ЕΕ",
+    "H": "НΗ", "I": "ІΙ", "J": "Ј", "K": "КΚ", "M": "МΜ", "N": "Ν", "O": "ОΟ", "P": "РΡ", "S": "Ѕ",
+    "T": "ТΤ", "X": "ХΧ", "Y": "Υ", "Z": "Ζ", "-": "–—−‐‑", '"': "“”„«»", "'": "‘’′", "*": "×",
+    "/": "÷", "!=": "≠", "<=": "≤", ">=": "≥", "->": "→",
+}  # fmt: skip
+"""Letters and signs of other alphabets that are typed or pasted by mistake."""

@@ -1,0 +1,74 @@
+"""An example of each form of the language, for the reports that cannot say what was meant."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raftoral.lang.teaching.habits import line_at
+
+_EXAMPLES: Final = """
+import "shop.rwf" as shop
+const LIMIT = 500
+record Item { sku: string  qty: int = 1  note: string? }
+enum Status { Open  Lost(why: string) }
+error Declined { code: string }
+policy gentle = 5 backoff 1s..1m
+activity mail.send(to: string) -> string timeout 5s idempotent
+fn twice(n: int) -> int { return n * 2 }
+workflow order version 1 (id: string) -> string { ... }
+signal approve(by: string)
+update add(n: int) -> int
+query total -> int = count
+let total = price * 2
+var count: int = 0
+checkpoint status = "new"
+compute receipt = payments.charge(id, amount: total)
+retry 3 backoff 1s..1m on Timeout
+backoff 1s..1m
+jitter 20%
+timeout 30s
+compensate stock.release(id)
+sleep 5m
+log "order {id}"
+await approve as answer timeout 1d else { ... }
+callback done: string timeout 1d
+call result = child(id: id)
+start run = child(id: id)
+restart with (round: round + 1)
+require n > 0 else "too few"
+fail Declined(code: "51")
+if n > 0 { ... } else { ... }
+match status { case Status.Open { ... } case _ { ... } }
+case "a" | "b" { ... }
+for item in items { ... }
+while n > 0 max 100 { ... }
+try { ... } catch Timeout as e { ... }
+catch Timeout, Declined as e { ... }
+saga { compute id = stock.reserve(sku) compensate stock.release(id) }
+parallel as got { branch a { ... } branch b { ... } }
+branch flight { ... }
+race { on approve as answer { ... } after 1d { ... } }
+on approve as answer { ... }
+after 1d { ... }
+test "it ships" for order { ... }
+given (id: "o-1")
+mock mail.send returns "sent"
+at 2h signal approve(by: "ann")
+expect result == 7
+"""
+_FORMS: Final = {line.split()[0]: line for line in _EXAMPLES.strip().splitlines()}
+_CLAUSE: Final = re.compile(r"(?<![\w.])(retry|backoff|jitter|timeout|compensate)\b[^(){}]*$")
+_FIRST: Final = re.compile(r"(?:^|[{}] *)(?:else +)?(\w+)\b(?! *[:=.])")
+
+
+def form_at(quiet: str, offset: int) -> str:
+    """Return how the clause, the statement or the definition at an offset is written; empty if there is none."""
+    start, _ = line_at(quiet, offset)
+    head = quiet[max(start, offset - 300) : offset]
+    words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]
+    around = re.findall(r"(?m)^\w+", quiet[max(0, start - 3_000) : start + 1])[-1:]
+    words += [word for word in around if word not in ("workflow", "fn", "test")]
+    return next(
+        (f"`{word}` is written like `{_FORMS[word]}`" for word in words if word in _FORMS), ""
+    )

@@ -1,0 +1,618 @@
+"""What may have been meant where a text does not parse, the most likely first. `syntax` finds out which guess is right."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.lang.diagnostics import Edit, Label, inner_edit, likeness, nearest
+from raftoral.lang.grammar import HARD, HUMAN, keywords
+from raftoral.lang.source import Span
+from raftoral.lang.teaching.characters import look_alike
+from raftoral.lang.teaching.habits import SYNTAX, found_in, line_at, masked
+from raftoral.lang.teaching.scanner import BEGINS, CLOSE, ITEMS, STATEMENTS
+from raftoral.lang.words import CLAUSES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.lang.teaching.scanner import Scanner, Token
+
+GAP: Final = "_0_"
+"""Is in each token that stands for one which only the author knows."""
+_GAPS: Final = {"NAME": GAP, "UNAME": f"A{GAP}", "INT": f"1{GAP}0", "STRING": f'"{GAP}"'}
+
+_TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
+_PAIRS: Final = {"(": ")", "[": "]", "{": "}"}
+_SIGNS: Final = (",", ":", "=", "{", "()", "(", ".", "->", "..", ">", "<", "[", ")", "]", "}", "==")
+_OFTEN_MISSING: Final = (
+    "let",
+    "return",
+    "as",
+    "else",
+    "then",
+    "timeout",
+    "max",
+    "raises",
+    "on",
+    "case",
+    "expect",
+)
+_HEAD: Final = re.compile(
+    r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after|fn|workflow|record|enum|error|test|await)\b"
+)
+_HOMES: Final = {
+    "else": "follows an `if`, or an `await` with a timeout; errors go to `try` and `catch`",
+    "catch finally": "follows the block of a `try`",
+    "case": "stands in a `match`",
+    "branch": "stands in a `parallel` or a `race`",
+    "on": "stands in a `race`; one signal alone is taken by `await`",
+    "after": "stands in a `race`; a plain wait is `sleep`",
+    "given mock expect": "stands in a `test`",
+    "retry backoff jitter deadline compensate at_most_once": "is a clause of `compute`",
+    "collect tolerate": "stands behind `for ... parallel`",
+}
+_HOLDS: Final = {
+    "after": (
+        "a `race` holds arms",
+        "`on name as x { ... }`, `after 1h { ... }` or `branch a { ... }`",
+    ),
+    "branch": (
+        "each part of a `parallel` is a branch",
+        "`parallel { branch a { ... } branch b { ... } }`",
+    ),
+    "case": ("a `match` holds cases", '`case "a" { ... }`'),
+    "expect": (
+        "a test has only `given`, `mock`, `at` and `expect`",
+        "name values by `const`, outside of it",
+    ),
+    "workflow": ("statements stand inside a workflow", "`workflow name version 1 () { ... }`"),
+}
+
+
+class Guess(NamedTuple):
+    """What to say, and the change that would cure it, if there is one.
+
+    It ``is_sure`` if it is right even though the program has other errors, and ``is_whole`` if the changed line is all that it takes.
+    It ``is_wild`` if it gives some program, but hardly the one that was meant. That only serves to read on.
+    """
+
+    code: str
+    says: str
+    span: Span
+    edits: tuple[Edit, ...] = ()
+    label: str = ""
+    help: str = ""
+    other: Label | None = None
+    safe: bool = False
+    is_sure: bool = False
+    is_whole: bool = False
+    is_wild: bool = False
+
+    @property
+    def is_habit(self) -> bool:
+        """Whether it has the same cause wherever it stands."""
+        return self.code == "RWF0005"
+
+    @staticmethod
+    def shown(line: str) -> str:
+        """Return a changed line for people."""
+        return re.sub(rf'["A1]?{GAP}["0]?', "...", line)
+
+
+def _edit(start: int, end: int, new: str) -> tuple[Edit, ...]:
+    return (Edit(Span(start, end), new),)
+
+
+class Mistake:
+    """The token at ``at`` cannot follow ``tokens``."""
+
+    def __init__(self, scanner: Scanner, text: str, tokens: list[Token], at: int) -> None:
+        self._scanner, self._text, self._tokens, self.at = scanner, text, tokens, at
+        self.quiet = masked(text).replace(CLOSE, "}")
+        self._span = Span(*_TOKEN.match(self.quiet, at).span())  # type: ignore[union-attr]
+        self._last = tokens[-1]
+        spans = [self._span, *(Span(one.start, one.end) for one in tokens[:-7:-1] if one.kind)]
+        self._near = [
+            (span, text[slice(*span)], behind, scanner.accepted(behind))
+            for span, behind in zip(spans, reversed(tokens), strict=False)
+        ]
+        """The wrong token and those before it: place, text, the token before, and what could follow that."""
+        self._open: list[int] = []
+        for one in tokens:
+            if one.kind in ("LPAR", "LSQB", "LBRACE"):
+                self._open.append(one.start)
+            elif one.kind in ("RPAR", "RSQB", "RBRACE"):
+                self._open.pop()
+
+    def _indent(self, offset: int) -> int:
+        return line_at(self.quiet, offset)[0] - self.quiet.rfind("\n", 0, offset) - 1
+
+    def _is_first(self, offset: int) -> bool:
+        return offset >= len(self.quiet) or line_at(self.quiet, offset)[0] == offset
+
+    def _end_of_deeper(self, offset: int) -> int:
+        """Return where the last of the lines ends that follow a line, and are indented deeper."""
+        end = line_at(self.quiet, offset)[1]
+        deeper = re.compile(rf"(?:\s*\n[ \t]{{{self._indent(offset) + 1},}}+\S(?:[^\n]*\S)?)*+")
+        return deeper.match(self.quiet, end).end()  # type: ignore[union-attr]
+
+    # -------------------------------------------------------------- known forms
+    def habits(self) -> Iterator[Guess]:
+        """Yield what is known from other languages, and what stands in the wrong place."""
+        if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.quiet[self.at :]):
+            help_ = "a file begins like `workflow order version 1 (id: string) { ... }`"
+            yield Guess(
+                "RWF0005",
+                "this is no YAML, JSON or XML",
+                self._span,
+                self._blanked(0, len(self.quiet)),
+                help=help_,
+            )
+        if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").search(
+            self.quiet, max(0, self.at - 1), self.at + 5_000
+        ):
+            says = "each line of a comment begins with `#`"
+            yield Guess(
+                "RWF0005",
+                says,
+                Span(comment.start(), comment.start() + 2),
+                self._blanked(*comment.span()),
+            )
+        for line in dict.fromkeys(
+            line_at(self.quiet, span.start)[0] for span, *_ in self._near[:3]
+        ):
+            yield from self._indented_block(line)
+            for start, end, says, new, help_, safe in found_in(
+                SYNTAX, self._text, self.quiet, line
+            ):
+                if new is None and start <= self.at and end >= self._last.end:
+                    yield Guess("RWF0005", says, Span(start, end), help=help_)
+                elif new is not None and start <= self._span.end and new != self._text[start:end]:
+                    span = inner_edit(start, self._text[start:end], new).span
+                    gap = _GAPS["INT" if "retry" in new else "NAME"]
+                    edits = _edit(
+                        start,
+                        end,
+                        new.replace("…", gap) if "…" not in self._text[start:end] else new,
+                    )
+                    yield Guess(
+                        "RWF0005",
+                        says,
+                        span,
+                        edits,
+                        "",
+                        help_,
+                        None,
+                        safe,
+                        True,
+                        GAP not in edits[0].text,
+                    )
+        yield from self._misplaced()
+
+    def _indented_block(self, line: int) -> Iterator[Guess]:
+        """A block that begins with a colon or a word, or with nothing, and ends with its indentation."""
+        code = self.quiet[line : line_at(self.quiet, line)[1]]
+        found = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
+        if not _HEAD.match(code) or found is None:
+            return
+        start, end, last = line + found.start(), line + found.end(), self._end_of_deeper(line)
+        if end < last == line + len(code):
+            edits = _edit(start, end, " {") + _edit(last, last, " }")
+            yield Guess(
+                "RWF0005",
+                "a block stands in braces",
+                Span(start, end),
+                edits,
+                is_sure=True,
+                is_whole=True,
+            )
+        if re.compile(rf"\s*\n[ \t]{{{self._indent(line)}}}\}}").match(self.quiet, last):
+            yield Guess(
+                "RWF0004",
+                "`{` is missing",
+                Span(start, end),
+                _edit(start, end, " {"),
+                is_sure=True,
+                is_whole=True,
+            )
+        elif end < last:
+            word = re.compile(r"(\s*(?i:end(?: ?(?:if|for|while))?|fi|done)\b(?! *=))?").match(
+                self.quiet, last
+            )
+            edits = (
+                _edit(start, end, " {")
+                + _edit(last, last, f" {CLOSE}")
+                + self._blanked(last, word.end() if word else last)
+            )
+            yield Guess(
+                "RWF0005",
+                "a block stands in braces",
+                Span(start, end),
+                edits,
+                help="and end the block with `}`",
+                is_sure=True,
+            )
+
+    def _misplaced(self) -> Iterator[Guess]:
+        for span, word, _, accepted in self._near[:2]:
+            rest = self.quiet[span.end : span.end + 80]
+            if (
+                word in keywords() - HARD
+                and self._is_first(span.start)
+                and re.match(r" *=(?!=)", rest)
+            ):
+                says, help_ = (
+                    f"`{word}` is a word of the language",
+                    f"call it `{word}_` or, better, for what it is",
+                )
+                yield Guess("RWF0110", says, span, label="cannot be assigned to", help=help_)
+            if word in accepted or "}" not in accepted | {"}" * ("workflow" in accepted)}:
+                continue
+            above = re.findall(
+                rf"(?m)^ {{{self._indent(span.start)}}}(\w+)",
+                self.quiet[max(0, span.start - 9_000) : span.start],
+            )
+            if word in ("catch", "finally") and above[-1:] in (["saga"], ["parallel"], ["race"]):
+                help_ = f"wrap it in `try`: `try {{ {above[-1]} {{ ... }} }} {word} ...`"
+                yield Guess(
+                    "RWF0005", f"a `{above[-1]}` has no `{word}` of its own", span, help=help_
+                )
+            for words, home in _HOMES.items():
+                if word in words.split():
+                    yield Guess("RWF0005", f"`{word}` {home}", span, label="there is none here")
+            if word in ITEMS and "let" in accepted and self._is_first(span.start):
+                yield Guess(
+                    "RWF0005",
+                    f"`{word}` stands outside of workflows and functions",
+                    span,
+                    help="move it above",
+                )
+            for kind, (says, help_) in _HOLDS.items():
+                if word in STATEMENTS and kind in accepted:
+                    yield Guess("RWF0005", says, span, help=help_)
+
+    # -------------------------------------------------------------- small changes
+    def slips(self) -> Iterator[Guess]:
+        """Yield changes of one token, or one bracket."""
+        yield from self._open_text()
+        for span, word, _, accepted in self._near[:4]:
+            meant = (
+                word.isidentifier()
+                and word not in keywords()
+                and nearest(word, accepted & keywords())
+            )
+            if meant:
+                says, label = f"`{word}` is not a word of the language", f"did you mean `{meant}`?"
+                yield Guess(
+                    "RWF0003",
+                    says,
+                    span,
+                    _edit(*span, meant),
+                    label,
+                    safe=True,
+                    is_sure=True,
+                    is_whole=True,
+                )
+        for span, word, behind, _ in self._near[:3]:
+            if (
+                word == self._text[behind.start : behind.end]
+                and word not in ")]}"
+                and not self._is_first(span.start)
+                and (behind.end < span.start or word in ",:")
+            ):
+                yield Guess(
+                    "RWF0001",
+                    f"`{word}` is there twice",
+                    span,
+                    _edit(behind.end, span.end, ""),
+                    is_sure=True,
+                    is_whole=True,
+                )
+        yield from self._braces()
+        yield from self._unclosed()
+        for span, _, behind, accepted in self._near[:3]:
+            if (
+                self._is_first(span.start)
+                or span == self._span
+                or self._text[slice(*span)] in (*CLAUSES, "{")
+            ):
+                yield from self._unfinished(span, behind, accepted)
+        for span, word, behind, accepted in self._near:
+            yield from self._inserted(span, behind, accepted)
+            yield from self._exchanged(span, word, accepted)
+
+    def _open_text(self) -> Iterator[Guess]:
+        start, end = line_at(self.quiet, self.at)
+        line = self._text[start:end]
+        if line.replace(r"\"", "").count('"') % 2 and len(line) < 300:
+            for found in [*re.finditer(r"[,)\]]| \}| \{$| for |$", line)][::-1]:
+                at, quote = start + found.start(), start + line.rfind('"', 0, found.start())
+                if quote >= start:
+                    span = Span(quote, quote + 1)
+                    yield Guess(
+                        "RWF0002",
+                        "this text is not closed",
+                        span,
+                        _edit(at, at, '"'),
+                        "it begins here",
+                        is_sure=True,
+                        is_whole=True,
+                    )
+
+    def _braces(self) -> Iterator[Guess]:
+        """A missing or extra ``}`` shows only much later. The indentation says where it is."""
+        surplus = self.quiet.count("{") - self.quiet.count("}")
+        opened: list[tuple[int, int]] = []
+        end = indent = 0
+        for one in (
+            [*(Span(each.start, each.end) for each in self._tokens[1:]), self._span]
+            if surplus
+            else ()
+        ):
+            sign, is_first = (
+                self.quiet[one.start : one.start + 1],
+                "\n" in self.quiet[end : one.start],
+            )
+            indent = self._indent(one.start) if is_first else indent
+            start, outer = opened[-1] if opened else (0, -1)
+            if surplus > 0 and is_first and indent + (sign == "}") <= outer:
+                yield self._closed(start, end)
+            if sign == "{":
+                opened.append((one.start, indent))
+            elif sign == "}":
+                if surplus < 0 and (
+                    indent > outer or (not is_first and self._end_of_deeper(one.start) > one.end)
+                ):
+                    span = Span(one.start, one.end)
+                    yield Guess(
+                        "RWF0004",
+                        "this `}` closes nothing",
+                        span,
+                        _edit(*span, ""),
+                        "remove it, or add the `{` that it belongs to",
+                        is_sure=True,
+                    )
+                del opened[-1:]
+            end = one.end
+
+    def _closed(self, opening: int, end: int) -> Guess:
+        sign = self.quiet[opening]
+        says, span, close = (
+            f"this `{sign}` is never closed",
+            Span(opening, opening + 1),
+            _PAIRS[sign],
+        )
+        if "\n" not in self.quiet[opening:end]:
+            edits = _edit(end, end, " " * (self.quiet[opening + 1] == " ") + close)
+            return Guess("RWF0004", says, span, edits, "opened here", is_sure=True, is_whole=True)
+        other = Label(Span(end - 1, end), f"add `{close}` below this line")
+        edits = _edit(end, end, f" {CLOSE}" if sign == "{" else close)
+        return Guess("RWF0004", says, span, edits, "opened here", other=other, is_sure=True)
+
+    def _unclosed(self) -> Iterator[Guess]:
+        if not self._open:
+            return
+        opening, word = self._open[-1], self._near[0][1]
+        close = _PAIRS[self.quiet[opening]]
+        is_short = self.quiet.count(self.quiet[opening]) > self.quiet.count(close)
+        if is_short and word in _PAIRS.values() and word != close:
+            says, other = (
+                f"`{self.quiet[opening]}` is closed by `{close}`",
+                Label(Span(opening, opening + 1), "opened here"),
+            )
+            yield Guess(
+                "RWF0004",
+                says,
+                self._span,
+                _edit(*self._span, close),
+                other=other,
+                is_sure=True,
+                is_whole=True,
+            )
+        if is_short:
+            for one in self._tokens[:-30:-1]:
+                if one.start >= opening:
+                    yield self._closed(opening, one.end)
+
+    def _unfinished(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
+        """Something is missing that only the author knows."""
+        last, at = self._text[behind.start : behind.end], Span(behind.start, behind.end)
+        if not (
+            self._is_first(span.start)
+            or self.quiet[span.start] in ")]},{=("
+            or self._text[slice(*span)] in CLAUSES
+        ):
+            return
+        if {"let", "}"} <= accepted:  # The statement is whole.
+            return
+        for sign, what in (
+            (" =", "a value"),
+            (":", "a type"),
+            (" ->", "a type"),
+            (" for", "a workflow"),
+            (" as", "a name"),
+            (" returns", "a value"),
+        ):
+            if (
+                sign.strip() in accepted
+                and len(accepted) < 6
+                and "(" not in accepted
+                and (sign == ":" or not self._is_first(behind.start))
+            ):
+                says = f"`{sign.strip()}` and {what} are missing"
+                yield Guess(
+                    "RWF0001", says, at, _edit(at.end, at.end, f"{sign} {GAP}"), is_sure=True
+                )
+        for kind in [each for each in _GAPS if each in accepted][:1]:
+            what = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}.get(
+                last, HUMAN[kind]
+            )
+            says = f"{'a value' if 'DURATION' in accepted else what} is missing behind `{last}`"
+            yield Guess(
+                "RWF0001",
+                says,
+                at,
+                _edit(at.end, at.end, " " * (last not in ".(<") + _GAPS[kind]),
+                is_sure=self._is_first(span.start),
+            )
+
+    def _inserted(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
+        for new in _choices(accepted):
+            if new.isalpha() and self._is_first(span.start):
+                at, text = span.start, f"{new} "
+            else:
+                is_spaced = new.isalpha() or new in ("=", "==", "->", "{", "}")
+                at, text = (
+                    behind.end,
+                    " " * is_spaced + new + " " * (is_spaced and behind.end == span.start),
+                )
+            is_sure = span == self._span and (len(accepted) < 5 or new == ",")
+            is_wild = new in ("==", "<", ">", ".") * ("+" in accepted) or (
+                new.isalpha() and new not in _OFTEN_MISSING and len(accepted) > 8
+            )
+            yield Guess(
+                "RWF0001",
+                f"`{new}` is missing",
+                Span(at, at),
+                _edit(at, at, text),
+                "here",
+                is_sure=is_sure,
+                is_whole=True,
+                is_wild=is_wild,
+            )
+
+    def _exchanged(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
+        if not word or "\n" in word or not word.isascii():
+            return
+        says = (
+            f"this `{word}` closes nothing"
+            if word in ")]}"
+            else f"`{word:.30}` does not belong here"
+        )
+        is_value = word[0].isalnum() or word[0] == '"'
+        blank = self._text[span.end : span.end + 1] == " " and self._text[span.start - 1].isspace()
+        yield Guess(
+            "RWF0001",
+            says,
+            span,
+            _edit(
+                span.start,
+                span.end + blank,
+                " " * self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum(),
+            ),
+            _expected(accepted),
+            is_whole=not is_value,
+            is_wild=is_value and word not in keywords() and span != self._span,
+        )
+        for new in (choices := _choices(accepted)):
+            is_alike = likeness(word, new) > 0.6 or {word, new} <= {
+                ",",
+                ":",
+                "=",
+                ".",
+                "->",
+                "=>",
+                "..",
+                "...",
+                "-",
+                "|",
+            }
+            is_wild = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
+            says = f"`{new}` belongs here, not `{word:.30}`"
+            space = " " * (new in ("=", "->") and not self._text[span.start - 1].isspace())
+            yield Guess(
+                "RWF0001", says, span, _edit(*span, space + new), is_whole=True, is_wild=is_wild
+            )
+
+    # -------------------------------------------------------------- if nothing helps
+    def unexpected(self) -> Guess:
+        """Return what the parser knows: what it met, and what it expected."""
+        span, word, last, accepted = self._near[0]
+        if (
+            self._is_first(self.at)
+            and accepted != {"="}
+            and not accepted & {"}", "$END"}
+            and (not word or BEGINS.match(self._text, self.at))
+        ):
+            says = "this line is not finished" if word else "the text ends too early"
+            return Guess("RWF0001", says, Span(last.start, last.end), label=_expected(accepted))
+        if word == '"':
+            return Guess(
+                "RWF0002",
+                "this text is not closed",
+                span,
+                label='add `"`, or use `"""` for a text over several lines',
+            )
+        if word[:1].isdigit() and "INT" in accepted and "DURATION" in accepted:
+            return Guess(
+                "RWF0002",
+                "this number has letters that are no unit",
+                span,
+                label="units are ms s m h d w, or a currency such as EUR",
+            )
+        if word and (not word[0].isascii() or not word[0].isprintable() or word in "$@`~^&\\'!"):
+            says, label = look_alike(word[0])
+            return Guess("RWF0002", says, Span(self.at, self.at + 1), label=label)
+        if accepted == {"="} and "let" in self._near[1][3]:
+            span, word, _, accepted = self._near[1]  # Read as the name in an assignment.
+        return Guess(
+            "RWF0001",
+            f"unexpected `{word:.30}`" if word else "the text ends too early",
+            span,
+            label=_expected(accepted),
+        )
+
+    def _blanked(self, start: int, end: int) -> tuple[Edit, ...]:
+        return _edit(start, end, re.sub(".", " ", self._text[start:end]))
+
+    def cuts(self) -> Iterator[tuple[Edit, ...]]:
+        """Yield ways to leave out the statement, the one around it, and so on up to its definition."""
+        for anchor in dict.fromkeys([self.at, self._last.start]):
+            start, deepest = anchor, self._indent(anchor) + 1
+            while deepest and start >= 0:
+                start, end = line_at(self.quiet, start)
+                if (
+                    start < end
+                    and self._indent(start) < deepest
+                    and self.quiet[start] not in ")]}{"
+                ):
+                    deepest, end = self._indent(start), self._end_of_deeper(start)
+                    more = re.compile(
+                        rf"\s*\n[ \t]{{{deepest}}}(?=[)\]{{}}]|else\b|catch\b|finally\b)"
+                    )
+                    while found := more.match(self.quiet, end):
+                        end = self._end_of_deeper(found.end())
+                    yield self._blanked(start, end)
+                start = self.quiet.rfind("\n", 0, start)
+
+
+def _choices(accepted: set[str]) -> list[str]:
+    """Return the signs and words that are worth a try. Where a field may stand, every word is a name."""
+    words = (
+        []
+        if {"let", "workflow"} <= accepted
+        else sorted(accepted & keywords() - {"true", "false", "none"})
+    )
+    return [each for each in _SIGNS if each.replace("()", "(") in accepted] + sorted(
+        words, key=lambda word: word != "let"
+    )
+
+
+def _expected(accepted: set[str]) -> str:
+    for needed, what in (
+        ({"NAME", "STRING", "INT"}, "a value"),
+        ({"let", "if"}, "a statement"),
+        ({"let"}, "a field"),
+        ({"expect"}, "a step of the test"),
+        ({"workflow", "{"}, "`{`"),
+        ({"workflow"}, "a definition"),
+    ):
+        if needed <= accepted:
+            return f"expected {what}"
+    if "+" in accepted:  # Behind a whole value any operator may follow; say what ends it.
+        accepted = accepted & {"{", "}", ")", "]", ",", "else", "then", "in"}
+    names = sorted(
+        {HUMAN.get(each, f"`{each}`") for each in accepted - {"UNAME" * ("NAME" in accepted)}}
+    )
+    return f"expected {' or '.join(names[:5])}" if names else "nothing can stand here"

@@ -1,0 +1,110 @@
+"""Reads a text by the parser's tables without building anything, and can go on from any earlier token.
+
+It is stricter than the grammar in one way: the word that begins a statement never completes the line above.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from lark import TextSlice
+from lark.parsers.lalr_analysis import Shift
+
+from raftoral.lang.grammar import fixed_texts
+from raftoral.lang.words import EFFECTS
+
+if TYPE_CHECKING:
+    from lark import Lark
+
+Stack: TypeAlias = "tuple[int, Any]"
+"""A state, and the stack below it."""
+
+CLOSE: Final = "\ue000"
+"""Stands for a ``}`` that belongs on a line of its own, so that the numbers of lines stay."""
+
+ITEMS: Final = (
+    "import",
+    "const",
+    "record",
+    "enum",
+    "error",
+    "policy",
+    "activity",
+    "fn",
+    "workflow",
+    "test",
+)
+STATEMENTS: Final = (
+    *EFFECTS, "let", "var", "require", "return", "fail", "give", "break", "continue", "signal", "query", "update",
+    "if", "match", "while", "for", "try",
+)  # fmt: skip
+MEMBERS: Final = ("case", "branch", "on", "after", "given", "mock", "at", "expect")
+BEGINS: Final = re.compile(
+    rf'({"|".join(ITEMS + STATEMENTS + MEMBERS)}) +(?!(and|or|in|is|if|for|then|else) )[\w"]'
+)
+_BLANK: Final = re.compile(r"(?:[ \t\r\n]+|#[^\n]*)*+")
+
+
+class Token(NamedTuple):
+    """A token, and the parser's stack behind it."""
+
+    start: int
+    end: int
+    kind: str
+    stack: Stack
+
+
+class Scanner:
+    """``work`` counts the tokens that it has read."""
+
+    def __init__(self, parser: Lark) -> None:
+        frontend: Any = parser.parser
+        table = frontend.parser.parser.parse_table
+        self._states, self._lexers = table.states, frontend.lexer.lexers
+        self._end = table.end_states["start"]
+        self.first = Token(0, 0, "", (table.start_states["start"], None))
+        self.fixed = fixed_texts(parser)
+        self.work = 0
+
+    def shifted(self, stack: Stack, kind: str) -> Stack | None:
+        """Return the stack behind a token; None if it cannot stand there."""
+        while entry := self._states[stack[0]].get(kind):
+            action, rule = entry
+            if action is Shift:
+                return rule, stack
+            for _ in rule.expansion:
+                stack = stack[1]
+            stack = self._states[stack[0]][rule.origin.name][1], stack
+            if stack[0] == self._end:
+                return stack
+        return None
+
+    def accepted(self, behind: Token) -> set[str]:
+        """Return what may follow a token: the text of words and signs, the name of other terminals."""
+        kinds = (kind for kind in self._states[behind.stack[0]] if kind.isupper())
+        return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(behind.stack, kind)}
+
+    def read(self, text: str, tokens: list[Token]) -> int | None:
+        """Add the tokens behind the last one; return where the first stands that does not fit, None if all do."""
+        whole, (_, end, _, stack) = TextSlice.cast_from(text), tokens[-1]
+        while True:
+            self.work += 1
+            at = _BLANK.match(text, end).end()  # type: ignore[union-attr]
+            if at == len(text):
+                return None if self.shifted(stack, "$END") else at
+            found = (
+                (CLOSE, "RBRACE") if text[at] == CLOSE else self._lexers[stack[0]].match(whole, at)
+            )
+            if found is None or (then := self.shifted(stack, found[1])) is None:
+                return at
+            if found[1] == "NAME" and "\n" in text[end:at] and BEGINS.match(text, at):
+                return at
+            stack, end = then, at + len(found[0])
+            tokens.append(Token(at, end, found[1], stack))
+
+
+def before(tokens: list[Token], offset: int) -> int:
+    """Return the number of the last token that a change at an offset cannot touch."""
+    return max(0, bisect_left(tokens, offset, key=lambda one: one.end) - 1)

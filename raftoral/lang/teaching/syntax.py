@@ -1,0 +1,235 @@
+"""Why a text does not parse: one report for each cause, with the line as it should be.
+
+At a mistake it tries the changes that `guesses` has, and goes on with the changed text. So what follows is read as it was
+meant. No change adds or removes a line. If none helps, the statement is left out.
+
+Source: Burke and Fisher, "A practical method for LR and LL syntactic error diagnosis and recovery", 1987.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, inner_edit
+from raftoral.lang.source import Source, Span
+from raftoral.lang.teaching.forms import form_at
+from raftoral.lang.teaching.guesses import GAP, Guess, Mistake
+from raftoral.lang.teaching.habits import line_at, masked
+from raftoral.lang.teaching.scanner import CLOSE, Scanner, before
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lark import Lark
+
+MISTAKES_MAX: Final = 60
+WORK_MAX: Final = 150_000
+"""How many tokens are read for guesses; after that the first mistake is only named."""
+JUDGED_MAX: Final = 8
+
+
+@dataclass(slots=True)
+class _Lesson:
+    """The mistakes of one line: where the first stands in the author's text, and what was guessed for each."""
+
+    line: int
+    span: Span
+    other: Span | None
+    guesses: list[Guess]
+    written: str = ""
+    """The line after its guesses, whatever is left out later."""
+
+
+class Explanation:
+    """``reports`` say what is wrong with a text, if anything is; ``text`` is what was probably meant.
+
+    ``judge`` returns the lines with other errors in a text that parses, if it can, to choose between guesses.
+    """
+
+    def __init__(
+        self, parser: Lark, source: Source, judge: Callable[[str], set[int] | None] | None = None
+    ) -> None:
+        self._source, self._judge, self._scanner = source, judge, Scanner(parser)
+        self._text = source.text.replace(CLOSE, "\ue001")
+        self._tokens = [self._scanner.first]
+        self._lessons: list[_Lesson] = []
+        for _ in range(MISTAKES_MAX):
+            at = self._scanner.read(self._text, self._tokens)
+            if at is None or not self._mend(Mistake(self._scanner, self._text, self._tokens, at)):
+                break
+        self.text = self._text.replace(CLOSE, "}")
+        same: dict[object, list[_Lesson]] = {}
+        for each in self._lessons:
+            first = each.guesses[0]
+            same.setdefault(first.says if first.is_habit else each.span, []).append(each)
+        self.reports = [*map(self._report, same.values())]
+
+    # -------------------------------------------------------------- choosing
+    def _mend(self, mistake: Mistake) -> bool:
+        """Note the best guess and change the text; return whether reading can go on."""
+        self._scanner.work += len(self._text) // 20
+        guess = self._best(mistake)
+        self._note(guess)
+        edits = guess.edits or self._cut(mistake)
+        if not edits or (not guess.edits and self._left(edits) >= len(self._text) - mistake.at > 0):
+            return False
+        self._text = _changed(self._text, edits)
+        del self._tokens[before(self._tokens, edits[0].span.start) + 1 :]
+        return self._scanner.work < WORK_MAX
+
+    def _cut(self, mistake: Mistake) -> tuple[Edit, ...]:
+        """Return the least to leave out: whole brackets, behind which nothing is wrong or a new statement begins."""
+        size, cuts = len(self._text), [*mistake.cuts()]
+        for each in cuts:
+            gone, at = mistake.quiet[slice(*each[0].span)], size - self._left(each)
+            is_whole = all(gone.count(a) == gone.count(b) for a, b in ("()", "[]", "{}"))
+            if at > size or (
+                is_whole and mistake.at < at < size and at > line_at(mistake.quiet, at)[0]
+            ):
+                return each
+        return min(cuts, key=self._left, default=())
+
+    def _left(self, edits: tuple[Edit, ...]) -> int:
+        """Return how much of the text is left at the next mistake after a change; -1 if there is none."""
+        if self._scanner.work > WORK_MAX:
+            return len(self._text)
+        text = _changed(self._text, edits)
+        at = self._scanner.read(text, [self._tokens[before(self._tokens, edits[0].span.start)]])
+        return -1 if at is None else len(text) - at
+
+    def _best(self, mistake: Mistake) -> Guess:
+        """A habit has to get past the mistake, and any other guess past its line."""
+        size, habits = len(self._text), [*mistake.habits()]
+        known = [
+            (left, each)
+            for each in habits
+            if each.edits
+            and (left := self._left(each.edits)) < size - mistake.at
+            and left <= size - each.edits[0].span.end
+        ]
+        rest = size - line_at(mistake.quiet, mistake.at)[1]
+        tried = [(self._left(each.edits), each) for each in mistake.slips()]
+        tried = [each for each in known + tried if each[0] < rest]
+        advice = next((each for each in habits if not each.edits), None)
+        # Leaving out a word often gives a program, but not the one that was meant.
+        whole = [each for left, each in tried if left < 0 and (each.is_sure or advice is None)]
+        whole.sort(key=lambda each: each.is_wild)
+        right = self._judged(whole)
+        if right is not None and not right.is_wild:
+            return right
+        if known:
+            left, best = min(known, key=lambda each: each[0])
+            # If it parses, the checker has objected to its line.
+            doubted = (
+                best._replace(is_whole=False)
+                if best.safe
+                else advice or best._replace(is_wild=True)
+            )
+            return best if left >= 0 else doubted
+        if advice is not None:
+            return advice
+        sure = [each for each in tried if each[1].is_sure and not each[1].is_wild]
+        if right is None and sure:
+            return min(sure, key=lambda each: each[0])[1]
+        plain = mistake.unexpected()
+        if right is None:
+            return plain
+        is_apart = "\n" in self._text[right.span.start : plain.span.start]
+        other = Label(right.span, "or the mistake is here") if is_apart else None
+        return plain._replace(edits=right.edits, other=other, is_wild=True)
+
+    def _judged(self, guesses: list[Guess]) -> Guess | None:
+        """Return the first guess with which the program has no error; or else none in the changed line."""
+        fair: list[tuple[int, Guess]] = []
+        for each in guesses[:JUDGED_MAX]:
+            text = _changed(self._text, each.edits).replace(CLOSE, "}")
+            if (wrong := self._judge(text) if self._judge else set()) is None:
+                continue
+            wrong -= {number for number, line in enumerate(text.split("\n"), 1) if GAP in line}
+            if not wrong and not (each.is_wild and fair):
+                return each
+            if text.count("\n", 0, each.span.start) + 1 not in wrong:
+                fair.append((len(wrong), each))
+        return min(fair, key=lambda each: each[0])[1] if fair else None
+
+    # -------------------------------------------------------------- reporting
+    def _note(self, guess: Guess) -> None:
+        now = Source("", self._text)
+
+        def own(span: Span) -> Span:
+            line, column = now.place(span.start)
+            start = self._source.starts[line - 1] + min(column - 1, len(self._source.line(line)))
+            return Span(start, min(start + max(1, span.end - span.start), len(self._source.text)))
+
+        line = now.place(guess.span.start)[0]
+        last = self._lessons[-1] if self._lessons else None
+        # What has no explanation, just behind something that was left out, follows from that.
+        follows = (
+            last is not None
+            and not last.guesses[-1].edits
+            and guess.code == "RWF0001"
+            and line <= last.line + 1
+        )
+        if last is not None and (line == last.line or (follows and not guess.edits)):
+            last.guesses.append(guess)
+        else:
+            other = None if guess.other is None else own(guess.other.span)
+            self._lessons.append(_Lesson(line, own(guess.span), other, [guess]))
+        self._lessons[-1].written = (
+            Source("", _changed(self._text, guess.edits)).line(line).replace(f" {CLOSE}", "")
+        )
+
+    def _report(self, lessons: list[_Lesson]) -> Diagnostic:
+        """Return one report for lines with the same cause."""
+        lesson = lessons[0]
+        first, guesses = lesson.guesses[0], [each for one in lessons for each in one.guesses]
+        notes = [
+            *dict.fromkeys(
+                each.says for each in lesson.guesses if each.is_habit and each.says != first.says
+            )
+        ]
+        labels = [Label(lesson.other, first.other.text)] if lesson.other and first.other else []
+        labels += [Label(each.span, "and here") for each in lessons[1:4]]
+        lines = {each.line: each.written for each in lessons}
+        help_, fixes = [*filter(None, [first.help])], []
+        if all(each.edits and not each.is_wild for each in guesses) and lines[
+            lesson.line
+        ] != self._source.line(lesson.line):
+            if all(each.is_whole for each in guesses):
+                edits = (
+                    inner_edit(self._source.starts[n - 1], self._source.line(n), new)
+                    for n, new in lines.items()
+                )
+                title = f"write `{lines[lesson.line].strip()}`"
+                fixes.append(Fix(title, tuple(edits), all(each.safe for each in guesses)))
+            elif shown := lines[lesson.line].strip():
+                help_.insert(0, f"write `{first.shown(shown)}`")
+        if not (
+            fixes
+            or first.help
+            or first.code in ("RWF0002", "RWF0004")
+            or (first.is_habit and not first.is_wild)
+        ):
+            text, at = (
+                (lesson.written, len(lesson.written))
+                if first.is_habit
+                else (self._source.text, lesson.span.start)
+            )
+            help_ += filter(None, [form_at(masked(text), at)])
+        return Diagnostic(
+            first.code,
+            first.says,
+            lesson.span,
+            first.label,
+            tuple(labels),
+            tuple(help_),
+            tuple(notes),
+            fixes=tuple(fixes),
+        )
+
+
+def _changed(text: str, edits: tuple[Edit, ...]) -> str:
+    for each in reversed(edits):
+        text = text[: each.span.start] + each.text + text[each.span.end :]
+    return text

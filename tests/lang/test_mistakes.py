@@ -1,0 +1,62 @@
+"""Reports lead back to the mistake."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftoral._assets import asset
+from raftoral.cli import main
+from raftoral.lang.fixing import applied
+from raftoral.lang.read import read
+from raftoral.lang.source import Source
+from tests.lang import edits, mistakes
+
+if TYPE_CHECKING:
+    import pytest
+
+
+def test_the_score_of_the_corpus_does_not_fall() -> None:
+    """Only the listed exceptions get a worse report than a teacher's, and none a wrong fix."""
+    assert len(mistakes.FILES) >= 300
+    assert mistakes.main(mistakes.FILES) == 0
+
+
+def test_a_small_edit_is_found() -> None:
+    """A little of `make fuzz`."""
+    score = edits.Score()
+    poor = [score.edit(Random(seed)) for seed in range(60)]
+    assert score.is_good(), "".join(poor)
+
+
+def test_the_first_program_of_the_reference(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    rewrite: bool,
+) -> None:
+    """Who writes what the reports say has a correct program."""
+    page, file = asset("grammar") / "README.md", Path("remind.rwf")
+    monkeypatch.chdir(tmp_path)
+    file.write_text(page.read_text().split("$ cat remind.rwf\n")[1].partition("$ ")[0])
+    codes = []
+
+    def checked(_: object) -> str:
+        codes.append(main(["check", file.name]))
+        reports = read(Source(file.name, file.read_text())).diagnostics.all()
+        file.write_text(applied(file.read_text(), [one.fixes[0] for one in reports])[0])
+        return "".join(capsys.readouterr())
+
+    true = re.sub(r"(?s)(?<=\$ raftoral check remind.rwf\n).+?(?=```)", checked, page.read_text())
+    if rewrite:
+        page.write_text(true)
+    assert (page.read_text(), codes) == (true, [1, 1, 0])
+
+
+def test_the_formatter_does_not_join_an_unfinished_line_with_the_next(tmp_path: Path) -> None:
+    """Together they would parse."""
+    text = Path(__file__).with_name("mistakes").joinpath("forgot-field.rwf").read_text()
+    (file := tmp_path / "w.rwf").write_text(text)
+    assert (main(["fmt", str(file)]), file.read_text()) == (1, text)
