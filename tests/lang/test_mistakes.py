@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
+from time import process_time
+
+import pytest
 
 from raftoral._assets import asset
 from raftoral.cli import main
@@ -13,9 +15,6 @@ from raftoral.lang.fixing import applied
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from tests.lang import edits, mistakes
-
-if TYPE_CHECKING:
-    import pytest
 
 
 def test_the_score_of_the_corpus_does_not_fall() -> None:
@@ -60,3 +59,13 @@ def test_the_formatter_does_not_join_an_unfinished_line_with_the_next(tmp_path: 
     text = Path(__file__).with_name("mistakes").joinpath("forgot-field.rwf").read_text()
     (file := tmp_path / "w.rwf").write_text(text)
     assert (main(["fmt", str(file)]), file.read_text()) == (1, text)
+
+
+@pytest.mark.parametrize("filler", [" ", "\n", " \n", "a", "1", "."])
+@pytest.mark.parametrize("head", ["if ", "log a"])
+def test_a_mistake_behind_much_filler_takes_no_quadratic_time(head: str, filler: str) -> None:
+    """Nodes read what callers send."""
+    began = process_time()
+    text = f"workflow w version 1 () {{\n  {head}{filler * 100_000} @\n}}"
+    assert read(Source("w.rwf", text)).diagnostics.has_errors
+    assert process_time() - began < 10

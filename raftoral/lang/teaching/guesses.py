@@ -9,7 +9,7 @@ from raftoral.lang.diagnostics import Edit, Label, inner_edit, likeness, nearest
 from raftoral.lang.grammar import HARD, HUMAN, keywords
 from raftoral.lang.source import Span
 from raftoral.lang.teaching.characters import look_alike
-from raftoral.lang.teaching.habits import SYNTAX, found_in, line_at, masked
+from raftoral.lang.teaching.habits import LINE_MAX, SYNTAX, found_in, line_at, masked
 from raftoral.lang.teaching.scanner import BEGINS, CLOSE, ITEMS, STATEMENTS
 from raftoral.lang.words import CLAUSES
 
@@ -149,8 +149,8 @@ class Mistake:
                 self._blanked(0, len(self.quiet)),
                 help=help_,
             )
-        if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").search(
-            self.quiet, max(0, self.at - 1), self.at + 5_000
+        if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(
+            self.quiet, self.at - self.quiet.startswith("*", self.at), self.at + 5_000
         ):
             says = "each line of a comment begins with `#`"
             yield Guess(
@@ -193,6 +193,8 @@ class Mistake:
     def _indented_block(self, line: int) -> Iterator[Guess]:
         """A block that begins with a colon or a word, or with nothing, and ends with its indentation."""
         code = self.quiet[line : line_at(self.quiet, line)[1]]
+        if len(code) > LINE_MAX:
+            return
         found = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
         if not _HEAD.match(code) or found is None:
             return
