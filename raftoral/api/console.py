@@ -108,7 +108,7 @@ class Console:
                 **problem_of(error, f"page {name}"),
             }
             response = HTMLResponse(
-                (await self._renderer()).html("problem", names), status, HEADERS
+                await (await self._renderer()).html("problem", names), status, HEADERS
             )
             if isinstance(error, Unauthenticated) and access.cookie(request):
                 _set_cookie(request, response, "")
@@ -121,9 +121,8 @@ class Console:
             await asyncio.sleep(pause)
             began = time.monotonic()
             text = await self._html(name, request, live=True)
-            pause = max(
-                1, 3 * (time.monotonic() - began) * (name == "runs")
-            )  # A filter may be costly.
+            # People watch one run closely. The other pages cost more, above all with a filter.
+            pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - began))
             if text != last:
                 yield Message("page", last := text)
 
@@ -137,7 +136,7 @@ class Console:
         with suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
                 names["nodes"] = (await read("status", keep_s=5)).nodes
-        return str(render.html(name, names))
+        return str(await render.html(name, names))
 
     async def _read(
         self,

@@ -68,7 +68,7 @@ def _screen(http: Client, where: str) -> list[Table]:
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
         (
-            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up",
+            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up (Ctrl-C ends this)",
             ("severity", "what"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),

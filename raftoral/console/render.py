@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import cache, lru_cache
 from hashlib import sha256
 from itertools import groupby
 from pathlib import Path
+from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
@@ -29,9 +31,18 @@ def assets() -> dict[str, bytes]:
     return {each.name: each.read_bytes() for each in sorted((_HERE / "static").iterdir())}
 
 
-def html(template: str, names: Mapping[str, Any]) -> str:
-    """Return a page. Beside its own names it needs ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``."""
-    return _environment().get_template(f"{template}.html").render(names, page=template)
+async def html(template: str, names: Mapping[str, Any]) -> str:
+    """Return a page. Beside its own names it needs ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
+
+    It pauses often: the thread that commits needs the interpreter lock many times for each commit.
+    """
+    parts, since = [], perf_counter()
+    for part in _environment().get_template(f"{template}.html").generate(names, page=template):
+        parts.append(part)
+        if perf_counter() - since > 0.0003:
+            await asyncio.sleep(0.002)
+            since = perf_counter()
+    return "".join(parts)
 
 
 @cache

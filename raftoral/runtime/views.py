@@ -468,10 +468,14 @@ class CauseView:
 
 @dataclass(frozen=True, slots=True)
 class AttentionView:
-    """What needs a person, the most urgent first: up to 100 causes, and whether there are ``more``."""
+    """What needs a person, the most urgent first: up to 100 causes, and whether there are ``more``.
+
+    The runs of ``silent`` nodes that wait or keep failing are missing, until they have another owner.
+    """
 
     causes: list[CauseView]
     more: bool = False
+    silent: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -131,9 +131,13 @@ def cause_line(cause: CauseView) -> str:
 def headline(found: AttentionView) -> str:
     """Return how much needs a person."""
     number = len(found.causes)
-    if number < 2:
-        return f"{'1 thing' if number else 'Nothing'} needs a person"
-    return f"{'More than ' * found.more}{number} things need a person"
+    things = "1 thing needs" if number == 1 else f"{'More than ' * found.more}{number} things need"
+    parts = [f"{things} a person"] * bool(number)
+    if found.silent:
+        parts.append(
+            f"No answer from node {', '.join(map(str, found.silent))}, so runs may be missing here"
+        )
+    return ". ".join(parts) or "Nothing needs a person"
 
 
 def took(ms: int) -> str:

@@ -269,6 +269,7 @@ def test_the_new_owner_appears_without_a_reload(page: Page, day: Shop) -> None:
     expect(page.locator("#health")).to_contain_text("2 of 3")
     assert page.evaluate("window.stayed")
     look(page, "new-owner")
+    assert day.client.attention().silent == [run.owner]
     member.start()
     member.wait_ready(day.nodes.client)
 

@@ -20,6 +20,8 @@ from raftoral.cli import main
 from raftoral.cli.fitting import ended_histories
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
+from raftoral.runtime.views import AttentionView
+from raftoral.runtime.why import headline
 from tests.bench.processes import Cluster, Member
 from tests.console import shop
 from tests.console.shop import FAILED, HOSTILE, until
@@ -331,3 +333,9 @@ def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
             assert (await node.stops("c")).events == 9
 
     asyncio.run(story())
+
+
+def test_silent_nodes_are_no_good_news() -> None:
+    """Only an owner knows that its runs wait."""
+    assert headline(AttentionView([])) == "Nothing needs a person"
+    assert headline(AttentionView([], silent=[1, 2])).startswith("No answer from node 1, 2")

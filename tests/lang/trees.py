@@ -328,6 +328,7 @@ class Maker:
         return self.one(
             [
                 ast.SignalDef(HERE, self.name(), self.some(self.param)),
+                ast.SignalDef(HERE, self.name(), (), self.type()),
                 ast.QueryDef(HERE, self.name(), self.type(), self.expr()),
                 ast.UpdateDef(HERE, self.name(), self.some(self.param), self.maybe(self.type)),
             ]
@@ -390,6 +391,7 @@ class Maker:
             [
                 self.branch,
                 lambda: ast.AfterArm(HERE, self.expr(), self.block()),
+                lambda: ast.AfterArm(HERE, self.expr(), self.block(), True),
                 lambda: ast.OnArm(
                     HERE, self.name(), self.maybe(self.name), self.maybe(self.expr), self.block()
                 ),
@@ -567,7 +569,7 @@ def _retry(node: ast.Retry) -> str:
         backoff = f" backoff {write(node.backoff.first)}..{write(node.backoff.longest)} factor {factor:.2f}"
     jitter = f" jitter {node.jitter_percent}%" if node.jitter_percent else ""
     only = f" on {_list(node.only)}" if node.only else ""
-    return f"{'never' if node.attempts == 1 else node.attempts}{backoff}{jitter}{only}"
+    return f"{node.attempts}{backoff}{jitter}{only}"
 
 
 def _clauses(clauses: Sequence[Any]) -> str:
@@ -698,7 +700,9 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.Restart: lambda n: (
         f"restart with {_args(n.args)}" + (f" on {n.version.text}" if n.version else "")
     ),
-    ast.SignalDef: lambda n: f"signal {n.name.text}({_list(n.params)})",
+    ast.SignalDef: lambda n: (
+        f"signal {n.name.text}" + (_opt(":", n.record) or f"({_list(n.params)})")
+    ),
     ast.QueryDef: lambda n: f"query {n.name.text} -> {write(n.type)} = {write(n.value)}",
     ast.UpdateDef: lambda n: f"update {n.name.text}({_list(n.params)}){_opt('->', n.result)}",
     ast.If: _if,
@@ -714,7 +718,7 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.OnArm: lambda n: (
         f"on {n.source.text}{_opt('as', n.name)}{_opt('answer', n.answer)} {_block(n.block)}"
     ),
-    ast.AfterArm: lambda n: f"after {_group(n.value)} {_block(n.block)}",
+    ast.AfterArm: lambda n: f"after {'until ' * n.until}{_group(n.value)} {_block(n.block)}",
     ast.Race: lambda n: f"race{_opt('as', n.name)} {{ {_list(n.arms, ' ')} }}",
     ast.Import: lambda n: f'import "{n.path}" as {n.name.text}',
     ast.ConstDef: lambda n: f"const {n.name.text}{_opt(':', n.type)} = {write(n.value)}",

@@ -63,7 +63,7 @@ class Counts:
         if "step" in by and {*by} <= {"step", "workflow", "version"} and not where:
             rows = [
                 ("", at.workflow, at.step, at.version, at.line, number)
-                for at, number, _ in await self._stands()
+                for at, number, _ in (await self._stands())[0]
             ]
         elif {*by} <= {"status", "workflow", "version"}:
             is_kept = not where and management.cluster_format(self._routing.topology) > OLDEST
@@ -83,14 +83,15 @@ class Counts:
 
     async def attention(self) -> AttentionView:
         """Return what needs a person; see `Node.attention`."""
+        stands, silent = await self._stands()
         rows: list[Any] = [
             [[at.need, at.workflow, at.version, at.name, at.error], *rest]
-            for at, *rest in await self._stands()
+            for at, *rest in stands
             if at.need
         ]
         found = _merged([*rows, *await self._of_all("run.causes", self._causes)])
         causes = [await self._view(Cause(*cause), *rest) for cause, *rest in found[:CAUSES_MAX]]
-        return AttentionView(causes, more=len(found) > CAUSES_MAX)
+        return AttentionView(causes, len(found) > CAUSES_MAX, silent)
 
     async def _view(self, cause: Cause, number: int, oldest: list[Any]) -> CauseView:
         """Return a cause with what its oldest run says."""
@@ -129,7 +130,7 @@ class Counts:
 
     async def _counted(self, group: GroupId) -> None:
         """Return once a group that is here has counted all its runs."""
-        await asyncio.sleep(0)  # Commits go on between two groups.
+        await asyncio.sleep(0.001 * (group % 4 == 0))  # Commits go on between two groups.
         self._routing.check_here([group])
         while self._routing.state(group).get(counting.CURSOR) != counting.ALL:
             await self._routing.propose(group, CountRuns(SLICE).encode())
@@ -175,12 +176,14 @@ class Counts:
         return [[*key, number] for key, number in found.items()]
 
     # -------------------------------------------------------------- what owners know
-    async def _stands(self) -> list[tuple[Stand, int, list[Any]]]:
-        """Ask all nodes. The runs of one that is silent are missing until they have another owner."""
+    async def _stands(self) -> tuple[list[tuple[Stand, int, list[Any]]], list[int]]:
+        """Return what the nodes have counted, and which of them are silent."""
         check_upgraded(self._routing, "counting by step")
         answers = await self._routing.ask_all("run.waits", self._own_stands, [])
         rows = chain.from_iterable(answers.values())
-        return [(Stand(*stand), number, oldest) for stand, number, oldest in rows]
+        nodes = management.nodes(self._routing.topology)
+        silent = [int(each.id) for each in nodes if each.id not in answers]
+        return [(Stand(*stand), number, oldest) for stand, number, oldest in rows], silent
 
     async def _own_stands(self) -> list[Any]:
         rows: dict[Stand, list[Any]] = {}

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from heapq import merge
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import pack
@@ -119,16 +119,18 @@ class Listing:
         self._routing.check_here(groups)
         now = self._now()
         states = {group: self._routing.state(group) for group in groups}
-        runs = merge(
-            *(
-                zip(repeat(group), listing.newest_first(state, wanted, behind), strict=False)
-                for group, state in states.items()
-            ),
-            key=_place_of,
-            reverse=True,
-        )
+        # A short list is for people, who do not notice pauses in which commits go first. Long ones are for programs.
+        wake = not where and limit <= 100
+        pause, each = (0.001, 4) if wake else (0, LIST_SLICE)
+        scans = []
+        for group, state in states.items():
+            scan = zip(repeat(group), listing.newest_first(state, wanted, behind), strict=False)
+            scans.append(chain([*islice(scan, 1)], scan))
+            if len(scans) % each == 0:
+                await asyncio.sleep(pause)
+                self._routing.check_here(groups)
+        runs = merge(*scans, key=_place_of, reverse=True)
         found: list[RunView] = []
-        wake = not where and limit <= 100  # Long lists are for programs.
         for seen, (group, read) in enumerate(runs, start=1):
             if where and where.reads_step and read.live:
                 await self._lookup.replayed(group, read.id)
@@ -145,8 +147,8 @@ class Listing:
                     found.append(view)
                 if len(found) == limit:
                     break
-            if seen % LIST_SLICE == 0:
-                await asyncio.sleep(0)  # A long list must not hold up heartbeats.
+            if seen % each == 0:
+                await asyncio.sleep(pause)  # A long list must not hold up heartbeats.
                 self._routing.check_here(groups)
         return found
 
