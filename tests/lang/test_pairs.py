@@ -118,6 +118,13 @@ def most_events(unit: WorkflowUnit) -> int:
     return found.events
 
 
+def without_doubts(again: list[str], calm: list[str]) -> list[str]:
+    """A lost owner may have begun a step that was then cancelled. Its heir finds the outcome, and takes it back."""
+    paths = [line.split()[1] for line in again if line not in calm]
+    doubts = {path.removesuffix("#outcome") for path in paths if path.endswith("#outcome")}
+    return [line for line in again if line.split()[1].removesuffix("#outcome") not in doubts]
+
+
 def check(seed: int) -> None:
     """Make a pair by a seed and hold it against all that must be true of it."""
     chance = Random(seed)
@@ -143,6 +150,7 @@ def check(seed: int) -> None:
         for _ in range(3):
             number = 1 + chance.randrange(len(calm))
             again = history(World(definitions=definitions, mocks=mocks(timed=False)), crash=number)
+            again = without_doubts(again, calm)
             if any(line.startswith("ChildEnded") for line in calm):
                 # Of children that end at one moment either may be heard of first.
                 assert sorted(again) == sorted(calm), number
@@ -150,7 +158,9 @@ def check(seed: int) -> None:
                 assert again == calm, number
 
 
-@pytest.mark.parametrize("seed", [*range(14), 1292451782])  # the last: deeper than Python nests
+@pytest.mark.parametrize(
+    "seed", [*range(14), 213591503, 1292451782]
+)  # the last: deeper than Python nests
 def test_a_program_by_chance_and_its_twin_have_one_history(seed: int) -> None:
     """And the same one after any crash, and the same meaning after formatting and storing."""
     check(seed)
