@@ -592,7 +592,8 @@ class RunOwner:
             return NOTHING
         todo = _Todo([], [], [], [], [], [])
         try:
-            for wait in self._open_waits(replay, todo.drop):
+            # First drop all answers that nothing waits for, so that they do not count as a full settlement.
+            for wait in [*self._open_waits(replay, todo.drop)]:
                 if replay.yielded + len(self._unsent) >= self._events_max:
                     self._todo[wait.path] = None  # Later: it may be another answer by then.
                 else:
