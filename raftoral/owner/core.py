@@ -657,6 +657,9 @@ class RunOwner:
             self._todo.update(changed)
             changed.clear()
         todo, self._todo = self._todo, {}
+        if self._events_max == 1 and len(todo) > 1:
+            # In the order in which a new owner would look, so that a crash changes nothing in a test.
+            todo = {path: None for path in waits if path in todo} | todo
         for path in todo:
             wait = waits.get(path)
             if wait is None:

@@ -125,17 +125,6 @@ def without_doubts(again: list[str], calm: list[str]) -> list[str]:
     return [line for line in again if line.split()[1].removesuffix("#outcome") not in doubts]
 
 
-def fires_earlier(again: list[str], calm: list[str]) -> bool:
-    """Return whether the first difference is a timer that the heir fires before a step of another branch.
-
-    Both are due at one moment, so either order is right, and another branch may win afterwards.
-    """
-    for at, (one, other) in enumerate(zip(again, calm, strict=False)):
-        if one != other:
-            return one.startswith("TimerFired") and one in calm[at:] and other in again[at:]
-    return False
-
-
 def check(seed: int) -> None:
     """Make a pair by a seed and hold it against all that must be true of it."""
     chance = Random(seed)
@@ -163,9 +152,7 @@ def check(seed: int) -> None:
             number = 1 + chance.randrange(len(calm))
             again = history(World(definitions=definitions, mocks=mocks(timed=False)), crash=number)
             again = without_doubts(again, calm)
-            if fires_earlier(again, calm):
-                assert again[-1].startswith("RunEnded"), number
-            elif any(line.startswith("ChildEnded") for line in calm):
+            if any(line.startswith("ChildEnded") for line in calm):
                 # Of children that end at one moment either may be heard of first.
                 assert sorted(again) == sorted(calm), number
             else:
@@ -173,7 +160,7 @@ def check(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(14), 2588038520, 213591503, 1292451782]
+    "seed", [*range(14), 2274270771, 2588038520, 213591503, 1292451782]
 )  # the last: deeper than Python nests
 def test_a_program_by_chance_and_its_twin_have_one_history(seed: int) -> None:
     """And the same one after any crash, and the same meaning after formatting and storing."""
