@@ -125,6 +125,13 @@ def without_doubts(again: list[str], calm: list[str]) -> list[str]:
     return [line for line in again if line.split()[1].removesuffix("#outcome") not in doubts]
 
 
+def lost_an_outcome(again: list[str], calm: list[str]) -> bool:
+    """Return whether the first difference is an attempt in a cancelled branch: an heir does not repeat it."""
+    one = next((one for one, other in zip(again, calm, strict=False) if one != other), "")
+    step, cancelled, _ = one.partition("-> failed Cancelled")
+    return bool(cancelled) and one not in calm and any(line.startswith(step) for line in calm)
+
+
 def check(seed: int) -> None:
     """Make a pair by a seed and hold it against all that must be true of it."""
     chance = Random(seed)
@@ -152,7 +159,9 @@ def check(seed: int) -> None:
             number = 1 + chance.randrange(len(calm))
             again = history(World(definitions=definitions, mocks=mocks(timed=False)), crash=number)
             again = without_doubts(again, calm)
-            if any(line.startswith("ChildEnded") for line in calm):
+            if lost_an_outcome(again, calm):
+                assert again[-1].startswith("RunEnded"), number
+            elif any(line.startswith("ChildEnded") for line in calm):
                 # Of children that end at one moment either may be heard of first.
                 assert sorted(again) == sorted(calm), number
             else:
