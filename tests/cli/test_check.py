@@ -57,7 +57,7 @@ def test_all_mistakes_are_told_at_once(tmp_path: Path, capsys: Capture) -> None:
     assert main(["check", "."]) == 1
     shown = capsys.readouterr()
     assert "error[RWF0005]: `elif` is written `else if`" in shown.out
-    assert "error[RWF0002]: statements need no `;`" in shown.out
+    assert "error[RWF0005]: statements need no `;`" in shown.out
     assert "warning[RWF0505]: `a.b` may take for ever" in shown.out
     assert "2 files checked: 2 errors, 1 warning" in shown.err
 
