@@ -58,6 +58,7 @@ def read(source: Source, load: Callable[[str], Source | None] | None = None) -> 
 
     tries = iter(range(min(TRIES_MAX, LETTERS_TRIED_MAX // max(1, len(source.text)))))
     is_heavy = any(one.code in ("RWF0218", "RWF0403", "RWF0404") for one in found.diagnostics.all())
+    is_heavy |= len(found.diagnostics) * len(source.text) > 2 * LETTERS_TRIED_MAX
 
     def errors_of(text: str) -> list[Diagnostic] | None:
         if is_heavy or next(tries, None) is None:

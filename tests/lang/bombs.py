@@ -49,7 +49,7 @@ COMPILED: Final[dict[str, tuple[str, str]]] = {
     # nesting
     "blocks": (_W + "if true {" * 120 + "}" * 121, "RWF0403"),
     "open blocks": ((_W + "\n") * 250, "RWF0004"),
-    "braces": ("{" * 250, "RWF0001"),
+    "braces": ("{" * 250, "RWF0005"),
     "parentheses": (f"const A = {'(' * 250}1{')' * 250}", ""),
     "lists": (f"const A = {'[' * 250}1{']' * 250}", "RWF0403"),
     "types": (f"record R {{ a: {'list<' * 9_500}int{'>' * 9_500} }}", "RWF0403"),

@@ -140,6 +140,14 @@ class Mistake:
     # -------------------------------------------------------------- known forms
     def habits(self) -> Iterator[Guess]:
         """Yield what is known from other languages, and what stands in the wrong place."""
+        if self._text.count('"""') % 2 and 0 <= self.at - (start := self._text.rfind('"""')) < 3:
+            span, edits = (
+                Span(start, start + 3),
+                _edit(len(self._text), len(self._text), '"""' + "}" * len(self._open)),
+            )
+            yield Guess(
+                "RWF0002", "this text is not closed", span, edits, 'end it with `"""`', is_sure=True
+            )
         if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.quiet[self.at :]):
             help_ = "a file begins like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
@@ -263,7 +271,12 @@ class Mistake:
             for words, home in _HOMES.items():
                 if word in words.split():
                     yield Guess("RWF0005", f"`{word}` {home}", span, label="there is none here")
-            if word in ITEMS and "let" in accepted and self._is_first(span.start):
+            if (
+                word in ITEMS
+                and "let" in accepted
+                and self._is_first(span.start)
+                and self._indent(span.start)
+            ):
                 yield Guess(
                     "RWF0005",
                     f"`{word}` stands outside of workflows and functions",
