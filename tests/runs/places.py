@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from raftoral import Node
 from raftoral.errors import RunEnded
 from raftoral.machines import outbox, runs
+from raftoral.machines.events import Parked
 from raftoral.registry.app import Registry
 from raftoral.security.keys import KeyRing, create_ring
 from raftoral.testing import World
@@ -75,6 +76,8 @@ async def send(run_id: str, what: str, name: str, engine: Engine) -> object:
     requests, mark = engine.services.requests, f"{what} {name}"
     if what == "cancel":
         return await requests.cancel(run_id, name, mark)
+    if what == "resume":
+        return await requests.resume(run_id, mark)
     if what == "signal":
         return await requests.signal(run_id, name, 1, mark)
     return await requests.update(run_id, name, 1, mark, ENDS_S)
@@ -166,6 +169,17 @@ class _Stories(StackCluster):
             ]
             begins = partial(self.start, run_id=one.id, name=PARENT, given=one.tree)
             self.clients.append(_Sender(self, self.random.uniform(0, 10), begins, *mail))
+        self._check, self.promises.happened = self.promises.happened, self._happened
+
+    def _happened(self, node: Any, group: Any, events: Sequence[Any]) -> None:
+        """Be the operator: a step that met five crashes by chance is parked, as it should be, until it is resumed."""
+        self._check(node, group, events)
+        for run in (each.run for each in events if isinstance(each, Parked)):
+            if "owners in a row" in run.fault:
+                self.clients.append(
+                    _Sender(self, 1.0, partial(send, run.id, "resume", str(run.epoch)))
+                )
+                self.clients[-1].begin()
 
     def registry(self) -> Registry:
         """Return what a process registers."""
