@@ -58,7 +58,12 @@ def main(arguments: list[str]) -> int:
     while not rounds or (given.seed is None and time.monotonic() < ends_at):
         stories = {one.id: one for one in map(story, range(seed * ROUND, (seed + 1) * ROUND))}
         for place in [given.place] if given.place else PLACES:
-            for run_id, troubles in PLACES[place](list(stories.values()), seed).items():
+            try:
+                found = PLACES[place](list(stories.values()), seed)
+            except BaseException as error:
+                error.add_note(f"again: make fuzz LAYER=runs SEED={seed}")
+                raise
+            for run_id, troubles in found.items():
                 for law in {law_of(trouble): None for trouble in troubles}:
                     broken[law] += 1
                     if broken[law] > 1:

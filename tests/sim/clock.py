@@ -15,6 +15,7 @@ import asyncio
 from asyncio.events import _set_running_loop  # meant for whoever writes a loop
 from collections import deque
 from heapq import heappop, heappush
+from math import inf, nextafter
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary
@@ -29,6 +30,7 @@ _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 
 WALL_START_MS = 1_700_000_000_000
+EVENTS_AT_ONCE_MAX = 100_000
 
 
 class Events:
@@ -65,11 +67,14 @@ class Events:
     def run(self, until: float) -> None:
         """Let everything happen that is due by ``until``."""
         heap = self._heap
-        happened = 0
+        happened, before = 0, None
         while heap and heap[0][0] <= until:
             self.now, _, event, arguments = heappop(heap)
             event(*arguments)
             happened += 1
+            if happened % EVENTS_AT_ONCE_MAX == 0:
+                assert self.now != before, f"time stands still at {before} s: something spins"
+                before = self.now
         if not self._stopped:
             self.now = until
         self.happened += happened
@@ -250,7 +255,10 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         return timer
 
     def _set_timer(self, timer: asyncio.TimerHandle) -> None:
-        self._events.at(timer.when() + self.slept, self._timer_due, timer, self.slept)
+        due = timer.when() + self.slept
+        while due - self.slept < timer.when():  # The sum was rounded down.
+            due = nextafter(due, inf)
+        self._events.at(due, self._timer_due, timer, self.slept)
 
     def _timer_due(self, timer: asyncio.TimerHandle, slept: float) -> None:
         if self.dead or timer.cancelled():

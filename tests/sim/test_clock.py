@@ -139,3 +139,28 @@ def test_what_a_dead_process_was_in_the_middle_of_is_left_to_no_collector() -> N
     assert seen == []
     events.run(0.5)
     assert seen == [0, 1, 2]
+
+
+def test_a_timer_is_never_early_on_a_machine_that_slept() -> None:
+    """Else code that waits for the rest of a time limit waits for a rounding error, again and again."""
+    events = Events()
+    loop = loop_of(events)
+    loop.slept = 17.3
+    late: list[float] = []
+    for tenths in range(100):
+        loop.call_at(tenths / 10, lambda when: late.append(loop.time() - when), tenths / 10)
+    events.run(30)
+    assert len(late) == 100
+    assert min(late) >= 0
+
+
+def test_a_process_that_spins_is_an_error() -> None:
+    """Virtual time would stand still, and the simulation would never end."""
+    events = Events()
+
+    def spin() -> None:
+        events.after(0, spin)
+
+    spin()
+    with pytest.raises(AssertionError, match="time stands still"):
+        events.run(1)
