@@ -684,7 +684,10 @@ class RunOwner:
         """Count the attempts of a step that had no end, because an owner was lost meanwhile."""
         if not self._lost_owners() or wait.effect.options.once:
             return
-        asked = runs.settled_at(self._around.reader, self.run, wait.since)
+        position = wait.begun if self.is_limited(wait) else wait.since
+        if position is None:
+            return  # It has only waited in its queue.
+        asked = runs.settled_at(self._around.reader, self.run, position)
         since = max(asked, self._may_begin(wait) - UNAWARE_MS)
         lost = tuple(at for at in self._lost_owners() if at >= since)
         if len(self._lost_owners()) < owners.LOSSES_KEPT:
