@@ -563,6 +563,8 @@ def _fits_sealed(event: Event) -> bool:
 
 def _fits(event: Event) -> bool:
     match event:
+        case ActivityEnded(str(), bytes(), bool(ok), value, int()):  # The most common first.
+            return ok or _is_failure(value)
         case RunStarted(str(), int(), str(), _, int(), str(), int()):
             return True
         case (
@@ -577,8 +579,6 @@ def _fits(event: Event) -> bool:
             return _is_failure(failure)
         case Remembered(str(), str(part), int(failures), _):
             return part != "" and type(failures) is int and failures >= 0
-        case ActivityEnded(str(), bytes(), bool(ok), value, int()):
-            return ok or _is_failure(value)
         case ChildEnded(str(), bool(ok), value) | CallbackEnded(str(), bool(ok), value):
             return ok or _is_failure(value)
         case UpdateAnswered(str(), str(), _, bool(ok), answer):

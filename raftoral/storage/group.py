@@ -15,7 +15,7 @@ Source: Raft paper, sections 5 and 7; Alagappan et al., "Protocol-Aware Recovery
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UsageError
 from raftoral.ids import NOBODY, GroupId, Index, NodeId, Term
@@ -31,6 +31,10 @@ if TYPE_CHECKING:
     from raftoral.raft.messages import Entry
     from raftoral.storage.base import NodeStore
     from raftoral.storage.disk import Batch, Disk
+
+CACHED_KEYS_MAX: Final = 256
+CACHED_BYTES_MAX: Final = 512
+"""A group keeps so many values of its machine in memory, each at most so large."""
 
 
 class GroupStore:
@@ -58,7 +62,8 @@ class GroupStore:
         self._load()
 
     def abandon(self) -> None:
-        """Drop an import under way; `NodeStore.drop` calls it."""
+        """Drop the cache and an import under way; `NodeStore.drop` calls it."""
+        self._machine.cache.clear()
         if self._importing is not None:
             self._importing.abort()
 
@@ -91,6 +96,7 @@ class GroupStore:
         """Let the machine live in one of the two ranges; the other one is for imports."""
         self._range = which
         self._machine.prefix = self._prefix + records.MACHINES[which]
+        self._machine.cache.clear()
         self._spare = self._prefix + records.MACHINES[1 - which]
 
     def _clear_spare(self) -> None:
@@ -316,12 +322,7 @@ class GroupStore:
             self._set(records.HARD, list(self._hard))
             self._commit_counts = False
         self._collect_records(batch)
-        machine = self._machine.prefix
-        for name, value in self._staged.writes.items():
-            if value is None:
-                batch.delete(machine + name)
-            else:
-                batch.put(machine + name, value)
+        self._machine.collect(self._staged.writes, batch)
         self._staged.clear()
 
     def _collect_records(self, batch: Batch) -> None:
@@ -341,15 +342,40 @@ class GroupStore:
 
 
 class _MachineRange:
-    """The stored part of a machine's range, keys without the prefix."""
+    """The stored part of a machine's range, keys without the prefix.
+
+    Small values that were read stay in a cache: each entry reads the clock, counters and the record of its run.
+    """
 
     prefix: bytes
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
+        self.cache: dict[bytes, bytes | None] = {}
 
     def get(self, key: bytes) -> bytes | None:
-        return self._disk.get(self.prefix + key)
+        if key in self.cache:
+            return self.cache[key]
+        value = self._disk.get(self.prefix + key)
+        if len(self.cache) >= CACHED_KEYS_MAX:
+            self.cache.clear()
+        self._remember(key, value)
+        return value
+
+    def collect(self, writes: Mapping[bytes, bytes | None], batch: Batch) -> None:
+        for key, value in writes.items():
+            if value is None:
+                batch.delete(self.prefix + key)
+            else:
+                batch.put(self.prefix + key, value)
+            if key in self.cache:
+                self._remember(key, value)
+
+    def _remember(self, key: bytes, value: bytes | None) -> None:
+        if value is None or len(value) <= CACHED_BYTES_MAX:
+            self.cache[key] = value
+        else:
+            self.cache.pop(key, None)
 
     def scan(
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False

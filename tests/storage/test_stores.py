@@ -490,13 +490,29 @@ def test_a_snapshot_makes_an_equal_group(bench: Bench) -> None:
     target.stage()
     store.flush(sync=True)
     machine = target.machine
+    assert machine.get(b"old") == b"gone"
     assert copied(source, target)
     assert target.machine is machine
+    assert machine.get(b"old") is None
     for group in bench.twice(target):
         assert dict(group.machine.scan(b"")) == PAIRS
         assert (group.first_index(), group.last_index(), group.applied) == (11, 10, 10)
         assert group.term(Index(10)) == 2
         assert group.initial_state() == (HardState(Term(2), NodeId(0), Index(10)), CONF)
+
+
+def test_a_value_that_was_read_is_never_stale(bench: Bench) -> None:
+    """Whether it appears, grows too large for the cache, shrinks or goes."""
+    store = bench.open()
+    group = store.group(G)
+    for value in (None, b"a", b"b", bytes(10_000), b"c", None, b""):
+        if value is None:
+            group.machine.delete(b"key")
+        else:
+            group.machine.put(b"key", value)
+        group.stage()
+        store.flush(sync=False)
+        assert group.machine.get(b"key") == value
 
 
 def test_equal_machines_export_equal_chunks(bench: Bench) -> None:

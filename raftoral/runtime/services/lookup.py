@@ -153,6 +153,9 @@ class Lookup:
 
         async def ended() -> RunView | None:
             # Notices of a group that is here are those of this very copy of it.
+            is_here = self._routing.is_here(group)
+            if is_here and (await self.find(group, chosen)).status == runs.RUNNING:
+                return None
             view = await self.show(run_id, local=True)
             parked = or_parked and view.status == runs.PARKED and view.reason != NOBODY_YET
             if parked or (view.ended and view.status != runs.COMPLETED):
