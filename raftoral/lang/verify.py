@@ -109,6 +109,13 @@ def decode(data: bytes) -> Unit:
     return unit
 
 
+def new_forms(data: bytes) -> list[str]:
+    """Return the forms in a stored program that release 0.2 cannot read, as a source spells them."""
+    reader = _Reader(decode(data))
+    reader.check()
+    return sorted(reader.new_forms)
+
+
 def _is(value: Any, kind: type) -> Any:
     if type(value) is not kind:
         raise damaged(f"{value!r:.30}")
@@ -133,6 +140,7 @@ class _Reader:
         self.effects = False
         self.depth = 0
         self.statements = 0
+        self.new_forms: set[str] = set()
         self.children: set[tuple[str, int]] = set()
         self.activities = _names(unit.activities)
         self.records = _names(unit.records)
@@ -322,6 +330,8 @@ class _Reader:
             operation = self.node(statement, table)
             if operation in ("call", "start") and tuple(statement[3:5]) not in self.children:
                 raise damaged("a child")
+            if operation == "renew":
+                self.new_forms.add("on newest")
 
     def arms(self, arms: Any) -> None:
         for arm in _is(arms, list):
@@ -394,6 +404,7 @@ class _Reader:
             case []:
                 return []
             case [[str(name), by]] if is_key(name):
+                self.new_forms.add("compute ... limit")
                 return [by]
             case _:
                 raise damaged("the queue of a compute")
@@ -477,7 +488,10 @@ class _Reader:
             match way:
                 case ["branch", str(), block]:
                     pass
-                case ["after" | "until", pause, block]:
+                case ["until", time, block]:
+                    self.new_forms.add("after until")
+                    self.expr(time)
+                case ["after", pause, block]:
                     self.expr(pause)
                 case ["on", str(), source, block]:
                     self.source(source)

@@ -18,9 +18,10 @@ import pytest
 
 from raftoral import Node
 from raftoral.codec import pack_record
-from raftoral.errors import NodeStopped, ReleaseTooOld, UsageError
+from raftoral.errors import DefinitionRefused, NodeStopped, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
+from raftoral.machines import management
 from raftoral.runtime.services.releases import Release
 from tests.bench import app
 from tests.bench.processes import Cluster, Member, free_port
@@ -231,5 +232,33 @@ def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
             old = ["nonce", "old", "127.0.0.1:1", ""]
             with pytest.raises(UsageError, match=r"uses what release 0\.3 brought"):
                 await node._call(engine.transport.call(engine.node, "cluster.join", old, 5))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("form", "body"),
+    [
+        ("after until", "signal go()  race { on go {}  after until self.started + 3h {} }"),
+        ("on newest", "sleep 1s  restart with () on newest"),
+        ("compute ... limit", 'compute a.b() limit "mails"'),
+    ],
+)
+def test_new_forms_of_the_language_wait_for_the_end_of_the_upgrade(
+    form: str, body: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The release before would call the program damaged. The rest of the file is not deployed either."""
+    old = "activity a.b()  workflow old version 1 () { compute a.b() }"
+    both = f"{old}  workflow new version 1 () {{ {body} }}"
+
+    async def main() -> None:
+        async with Node(listen="127.0.0.1:0") as node:
+            monkeypatch.setattr(management, "cluster_format", lambda _reader: OLDEST)
+            with pytest.raises(DefinitionRefused, match=f"uses `{form}`.*raftoral upgrade"):
+                await node.deploy(both)
+            assert await node.definitions() == []
+            await node.deploy(old)
+            monkeypatch.undo()
+            assert len(await node.deploy(both)) == 2
 
     asyncio.run(main())

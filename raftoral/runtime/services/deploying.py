@@ -15,6 +15,7 @@ from raftoral.ids import MANAGEMENT
 from raftoral.lang.compile import compile_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
+from raftoral.lang.verify import new_forms
 from raftoral.machines import management
 from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
 from raftoral.registry import catalog
@@ -68,6 +69,7 @@ class Deploying:
 
     async def deploy(self, definition: Definition) -> DefinitionView:
         """Put a definition into the registry; the same meaning again changes nothing."""
+        self._check_readable([definition])
         edited = await self._take_edits([definition])
         command = DeployVersion(definition.encode()).encode()
         result = await self._routing.propose(MANAGEMENT, command)
@@ -88,6 +90,17 @@ class Deploying:
     def _check(self, definitions: list[Definition], signature: bytes) -> None:
         if self._verifier is not None:
             self._verifier.check([each.encode() for each in definitions], signature)
+
+    def _check_readable(self, definitions: list[Definition]) -> None:
+        """Refuse what the release before cannot read, as long as a node may run it."""
+        if management.cluster_format(self._routing.topology) != OLDEST:
+            return
+        for each in definitions:
+            if each.kind == "rwf" and (forms := new_forms(each.ir)):
+                raise DefinitionRefused(
+                    f"{each.name} uses `{forms[0]}`, which the release before cannot read. Finish the "
+                    "upgrade first: `raftoral upgrade` shows what is missing"
+                )
 
     async def deploy_all(
         self,
@@ -112,6 +125,7 @@ class Deploying:
     ) -> list[DefinitionView]:
         self._routing.check_room(MANAGEMENT)
         if management.cluster_format(self._routing.topology) == OLDEST:
+            self._check_readable(definitions)
             # Nodes of the release before know no such command. They get one after the other, as from there.
             return [await self.deploy(each) for each in definitions]
         encoded = [each.encode() for each in definitions]
@@ -140,6 +154,7 @@ class Deploying:
         return await self._amend(definition, instead_of)
 
     async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:
+        self._check_readable([definition])
         command = AmendVersion(definition.encode(), instead_of).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return self._view(definition, new=bool(result[1]))
