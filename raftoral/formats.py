@@ -2,7 +2,7 @@
 
 Nodes of two releases run together while a cluster is upgraded. So a node writes nothing that another one
 cannot read: the cluster has a *format* in group 0, and it goes up only when every node can read the next one
-and an operator has ended the upgrade (`raftoral.runtime.services.releases`). Owns the table and nothing else.
+and an operator has ended the upgrade (`raftoral.runtime.cluster.releases`). Owns the table and nothing else.
 
 Who adds a command, a field of one or an event enters it here under the next format: ``tag``, ``tag.field``,
 ``event:tag`` or ``event:tag.field``. A field counts only where it is written: those at the end that have their defaults are left out.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.runtime import joining
+from raftoral.runtime.cluster import joining
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -24,7 +24,7 @@ from raftoral.api.failures import answer_for, problem_of, status_of
 from raftoral.api.guard import host_of
 from raftoral.api.streams import Message, streamed
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.tokens import digest_of
 from raftoral.transport.addresses import is_loopback
 

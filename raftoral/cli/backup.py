@@ -11,7 +11,7 @@ import typer
 from raftoral.cli.options import DEFAULT_URL, Url, client, fail, refuse
 
 if TYPE_CHECKING:
-    from raftoral.runtime.recovery import Found
+    from raftoral.runtime.backup.recovery import Found
     from raftoral.storage.base import Identity
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")]
@@ -73,7 +73,7 @@ def restore(file: File, data: NewData, name: Name = "") -> None:
     This makes the data folder of its first node. Runs, results, schedules and definitions are as they were.
     Other nodes join it with empty data folders.
     """
-    from raftoral.runtime.refounding import make_folder
+    from raftoral.runtime.backup.refounding import make_folder
     from raftoral.storage.backup import BackupReader
 
     try:
@@ -105,8 +105,8 @@ def recover(
     This first shows what is left and what may be lost, and changes nothing. With --force-new-cluster, the folder
     becomes that of the first node of a new cluster. Stop all nodes of the old one before.
     """
-    from raftoral.runtime.recovery import Recovery
-    from raftoral.runtime.refounding import check_free
+    from raftoral.runtime.backup.recovery import Recovery
+    from raftoral.runtime.backup.refounding import check_free
 
     made, old = (data.with_name(data.name + end) for end in (".recovered", ".before-recovery"))
     for folder in (made, old):

@@ -163,7 +163,7 @@ def replay_check(
 def _fetch(node: str, names: set[str], folder: Path) -> None:
     """Save the history of one live run of each shape."""
     from raftoral.cli.fitting import live_histories
-    from raftoral.runtime.services.rhx import write_rhx
+    from raftoral.runtime.history.rhx import write_rhx
 
     with client(node) as http:
         for name in sorted(names):

@@ -334,7 +334,7 @@ def history(
         return
     view = history_of(body)
     if export is not None:
-        from raftoral.runtime.services.rhx import write_rhx
+        from raftoral.runtime.history.rhx import write_rhx
 
         try:
             export.write_bytes(write_rhx(view))

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects import Queue
     from raftoral.replay.effects.queues import Place
-    from raftoral.runtime.services.histories import Steps
+    from raftoral.runtime.history.histories import Steps
     from raftoral.runtime.views import SpecView
 
 T = TypeVar("T")
@@ -226,7 +226,7 @@ class Histories(_Service):
         return history_of(await self._http.get(f"{_run(run_id)}/history", query, exact=False))
 
     async def follow(self, run_id: str, generation: int, position: int) -> AsyncGenerator[Steps]:
-        from raftoral.runtime.services.histories import Steps
+        from raftoral.runtime.history.histories import Steps
 
         query = {"generation": generation, "position": position}
         async with aclosing(self._http.stream(f"{_run(run_id)}/events", query)) as events:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from raftoral.console import actions
 from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable, UsageError
-from raftoral.runtime.services.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.why import Why, awaited, main_step, plural
 from raftoral.values import instant_of
 

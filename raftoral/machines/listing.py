@@ -39,7 +39,7 @@ class Filter:
     started_before: int | None = None
     cells: dict[str, bytes] = field(default_factory=dict)
     where: str = ""
-    """A filter of `raftoral.runtime.filters`; it needs the view of a run, so `fits` leaves it to the caller."""
+    """A filter of `raftoral.runtime.visibility.filters`; it needs the view of a run, so `fits` leaves it to the caller."""
 
     def fits(self, reader: Reader, run: Run) -> bool:
         """Return whether a run is wanted."""

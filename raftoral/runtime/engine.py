@@ -30,20 +30,20 @@ from raftoral.machines import access, management
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
 from raftoral.registry.loader import Loader
-from raftoral.runtime import joining
-from raftoral.runtime.admission import Admission
-from raftoral.runtime.background.manager import Manager
+from raftoral.runtime.base.sealing import Sealer
+from raftoral.runtime.cluster import joining
+from raftoral.runtime.cluster.admission import Admission
+from raftoral.runtime.cluster.conditions import Condition
+from raftoral.runtime.cluster.manager import Manager
+from raftoral.runtime.cluster.names import Names
+from raftoral.runtime.cluster.seeds import Seeds
+from raftoral.runtime.cluster.settling_in import deploy_all, settle_in, until_copied
+from raftoral.runtime.cluster.stopping import wind_down
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
 from raftoral.runtime.execution.port import GroupPort
-from raftoral.runtime.health import Told
-from raftoral.runtime.names import Names
-from raftoral.runtime.parts import Parts, real_parts
-from raftoral.runtime.sealing import Sealer
-from raftoral.runtime.seeds import Seeds
-from raftoral.runtime.services.conditions import Condition
-from raftoral.runtime.settling_in import deploy_all, settle_in, until_copied
-from raftoral.runtime.state import (
+from raftoral.runtime.monitoring.health import Told
+from raftoral.runtime.monitoring.state import (
     cluster_view,
     groups_of_all,
     node_views,
@@ -52,7 +52,7 @@ from raftoral.runtime.state import (
     waiting_for,
     warnings_now,
 )
-from raftoral.runtime.stopping import wind_down
+from raftoral.runtime.parts import Parts, real_parts
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
 from raftoral.security.keys import KeyRing
@@ -65,8 +65,8 @@ if TYPE_CHECKING:
 
     from raftoral.machines import execution
     from raftoral.registry.app import Registry
+    from raftoral.runtime.cluster.joining import Membership
     from raftoral.runtime.config import NodeConfig
-    from raftoral.runtime.joining import Membership
     from raftoral.runtime.views import ClusterView, DefinitionView, NodeView
     from raftoral.storage.base import Identity, NodeStore
     from raftoral.storage.folder import Claim
@@ -391,7 +391,9 @@ class Engine:
 
     async def metrics(self) -> str:
         """Return the metrics of this node."""
-        from raftoral.runtime.metrics import metrics_of  # Late: many nodes are never asked.
+        from raftoral.runtime.monitoring.metrics import (
+            metrics_of,  # Late: many nodes are never asked.
+        )
 
         return await metrics_of(self)
 
@@ -547,7 +549,7 @@ class Engine:
 
     # -------------------------------------------------------------- stopping
     async def wind_down(self) -> None:
-        """Let activities end and give the runs to other nodes; see `raftoral.runtime.stopping`.
+        """Let activities end and give the runs to other nodes; see `raftoral.runtime.cluster.stopping`.
 
         Requests are answered meanwhile. What a lone node in memory does is lost in any case, so it waits for
         nothing.

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects import Queue, Span
     from raftoral.runtime.engine import Engine
-    from raftoral.runtime.services.histories import Steps
+    from raftoral.runtime.history.histories import Steps
     from raftoral.runtime.views import (
         AttentionView,
         ClusterView,

@@ -190,7 +190,7 @@ class SpecView:
     """What a schedule starts, and when.
 
     ``version`` 0 is the newest each time; ``input`` is a map by name or a list by position. ``when``
-    is a cron expression or an interval (`raftoral.runtime.services.calendars.Calendar`), by the clock of
+    is a cron expression or an interval (`raftoral.runtime.schedules.calendars.Calendar`), by the clock of
     ``zone``. Only times from ``start_at`` to ``end_at`` count (milliseconds since 1970, 0 for no
     bound), and none that is more than ``catch_up_ms`` late (0: however late). ``overlap`` says what
     happens while the last run goes on: `Overlap`.

@@ -10,36 +10,36 @@ from typing import TYPE_CHECKING
 
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import execution
-from raftoral.runtime.background.comparing import Comparing
-from raftoral.runtime.background.drafts import Drafts
-from raftoral.runtime.background.firing import Firing
-from raftoral.runtime.background.keeping import Keeping
-from raftoral.runtime.background.outbox import Outboxes
-from raftoral.runtime.background.reporting import Reporting
-from raftoral.runtime.background.tending import Tending
-from raftoral.runtime.services.access import Access
-from raftoral.runtime.services.backups import Backups
-from raftoral.runtime.services.conditions import Conditions
-from raftoral.runtime.services.counts import Counts
-from raftoral.runtime.services.deploying import Deploying
-from raftoral.runtime.services.edits import Edits
-from raftoral.runtime.services.forking import Forking
-from raftoral.runtime.services.histories import Histories
-from raftoral.runtime.services.listing import Listing
-from raftoral.runtime.services.lookup import Lookup
-from raftoral.runtime.services.permits import Permits
-from raftoral.runtime.services.queries import Queries
-from raftoral.runtime.services.queues import Queues
-from raftoral.runtime.services.releases import Releases
-from raftoral.runtime.services.removal import Removal
-from raftoral.runtime.services.replays import Replays
-from raftoral.runtime.services.requests import Requests
-from raftoral.runtime.services.resets import Resets
-from raftoral.runtime.services.routing import Routing
-from raftoral.runtime.services.schedules import Schedules
-from raftoral.runtime.services.starts import Starts
-from raftoral.runtime.services.subscriptions import Subscriptions
-from raftoral.runtime.services.versions import Versions
+from raftoral.runtime.backup.backups import Backups
+from raftoral.runtime.base.routing import Routing
+from raftoral.runtime.base.subscriptions import Subscriptions
+from raftoral.runtime.cluster.access import Access
+from raftoral.runtime.cluster.conditions import Conditions
+from raftoral.runtime.cluster.releases import Releases
+from raftoral.runtime.cluster.removal import Removal
+from raftoral.runtime.cluster.resets import Resets
+from raftoral.runtime.control.forking import Forking
+from raftoral.runtime.control.outbox import Outboxes
+from raftoral.runtime.control.queries import Queries
+from raftoral.runtime.control.requests import Requests
+from raftoral.runtime.control.starts import Starts
+from raftoral.runtime.definitions.deploying import Deploying
+from raftoral.runtime.definitions.drafts import Drafts
+from raftoral.runtime.definitions.edits import Edits
+from raftoral.runtime.definitions.versions import Versions
+from raftoral.runtime.history.histories import Histories
+from raftoral.runtime.history.replays import Replays
+from raftoral.runtime.history.reporting import Reporting
+from raftoral.runtime.monitoring.comparing import Comparing
+from raftoral.runtime.queues.permits import Permits
+from raftoral.runtime.queues.queues import Queues
+from raftoral.runtime.queues.tending import Tending
+from raftoral.runtime.schedules.firing import Firing
+from raftoral.runtime.schedules.schedules import Schedules
+from raftoral.runtime.visibility.counts import Counts
+from raftoral.runtime.visibility.keeping import Keeping
+from raftoral.runtime.visibility.listing import Listing
+from raftoral.runtime.visibility.lookup import Lookup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -47,10 +47,10 @@ if TYPE_CHECKING:
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId, Millis, NodeId
     from raftoral.registry.loader import Loader
+    from raftoral.runtime.cluster.conditions import Condition
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.execution.executor import Executor
     from raftoral.runtime.execution.watchdog import Watchdog
-    from raftoral.runtime.services.conditions import Condition
     from raftoral.security.signing import Verifier
     from raftoral.transport.base import Transport
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.effects import Workflow
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView

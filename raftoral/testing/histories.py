@@ -19,9 +19,9 @@ from raftoral.registry.python import python_input, start_python
 from raftoral.replay.divergence import Divergence, explain, render
 from raftoral.replay.history import RunStarted, check, decode
 from raftoral.replay.interpreter import Replay, undone_otherwise
+from raftoral.runtime.base.sealing import readable
 from raftoral.runtime.execution.watchdog import StepTooLong
-from raftoral.runtime.sealing import readable
-from raftoral.runtime.services.rhx import read_rhx
+from raftoral.runtime.history.rhx import read_rhx
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

@@ -24,7 +24,7 @@ from raftoral.registry.files import beside
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
-from raftoral.runtime.services.rhx import exported, write_rhx
+from raftoral.runtime.history.rhx import exported, write_rhx
 from raftoral.testing.failed import RECENT
 from raftoral.testing.mocks import Takes, outcome_of
 from raftoral.testing.world import BEGINNING, World

@@ -58,8 +58,8 @@ from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
 from raftoral.replay.waits import ComputeWait, describe_waiting
-from raftoral.runtime.services.rhx import exported
-from raftoral.runtime.services.routing import refusal_of
+from raftoral.runtime.base.routing import refusal_of
+from raftoral.runtime.history.rhx import exported
 from raftoral.testing.mocks import Takes, limits_of, outcome_of
 from raftoral.values import millis_of
 

@@ -19,7 +19,7 @@ from raftoral.lang.render import render_all
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_app, load_workflows
 from raftoral.registry.files import beside, read_file
-from raftoral.runtime.sealing import readable
+from raftoral.runtime.base.sealing import readable
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
 from raftoral_repl.python import PythonCode

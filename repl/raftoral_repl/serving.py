@@ -1,6 +1,6 @@
 """The process that replays and draws for a node: ``python -m raftoral_repl.serving FD``.
 
-Owns the other end of `raftoral.runtime.services.replays`. It evaluates no expression and calls no activity. Python code
+Owns the other end of `raftoral.runtime.history.replays`. It evaluates no expression and calls no activity. Python code
 comes only from the module that the node's own application has registered.
 """
 

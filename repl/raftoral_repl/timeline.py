@@ -15,8 +15,8 @@ from raftoral.replay import history as h
 from raftoral.replay.failures import as_error
 from raftoral.replay.text import short
 from raftoral.replay.wording import describe, last_key, step_name
+from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.census import kind_of
-from raftoral.runtime.sealing import ENCRYPTED
 from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView
 from raftoral.runtime.why import took
 from raftoral_repl.trace import Trace, path_of

@@ -16,7 +16,7 @@ from raftoral.errors import (
 )
 from raftoral.ids import Millis
 from raftoral.replay.history import CellSet, RunEnded, RunStarted, encode
-from raftoral.runtime.services.histories import Steps
+from raftoral.runtime.history.histories import Steps
 from raftoral.runtime.views import (
     AttemptView,
     ClusterView,

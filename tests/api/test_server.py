@@ -14,7 +14,7 @@ from raftoral import errors
 from raftoral.api.server import listener, serve
 from raftoral.client.clients import Client
 from raftoral.client.failures import error_of
-from raftoral.runtime.services.rhx import read_rhx, write_rhx
+from raftoral.runtime.history.rhx import read_rhx, write_rhx
 from raftoral.transport.ports import holder_of
 from tests.api.fakes import FakeNode
 

@@ -12,8 +12,8 @@ import pytest
 from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
 from raftoral.errors import InvalidInput
-from raftoral.runtime.filters import Where
-from raftoral.runtime.services import counts
+from raftoral.runtime.visibility import counts
+from raftoral.runtime.visibility.filters import Where
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,7 +18,7 @@ import typer
 from raftoral import errors
 from raftoral.api.server import listener, serve
 from raftoral.cli import main, root
-from raftoral.runtime.services.rhx import read_rhx
+from raftoral.runtime.history.rhx import read_rhx
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from tests.api.fakes import FakeNode
 

@@ -15,7 +15,7 @@ from raftoral.ids import RunId
 from raftoral.replay import history
 from raftoral.replay.history import decode, encode
 from raftoral.replay.interpreter import advance
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import replay
 from raftoral.testing.histories import begin_of, chosen, load
 from tests.golden import flows

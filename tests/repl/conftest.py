@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.cli import main
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import Signal, Takes, run
 from raftoral.testing.failed import RECENT
 from raftoral_repl.opening import DEMO

@@ -13,7 +13,7 @@ from raftoral.errors import RaftoralError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
 from raftoral.registry.files import beside
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World, run_trial
 from raftoral_repl import recording
 from raftoral_repl.code import BRIEF

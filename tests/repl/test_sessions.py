@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import replay
 from raftoral.testing.histories import load
 from raftoral_repl.commands.table import COMMANDS

@@ -32,7 +32,7 @@ from raftoral.replay.history import (
     UpdateAnswered,
     decode,
 )
-from raftoral.runtime.sealing import is_encrypted, readable
+from raftoral.runtime.base.sealing import is_encrypted, readable
 from raftoral.runtime.views import HistoryView
 from raftoral.testing import Takes, World
 from tests.runs.stories import CHILD, FLOWS, PARENT, Pace, Tree

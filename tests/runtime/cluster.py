@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Activity, Workflow
     from raftoral.replay.effects.queues import Place
     from raftoral.replay.interpreter import Body
-    from raftoral.runtime.services.permits import Permit
+    from raftoral.runtime.queues.permits import Permit
     from raftoral.values import Value
 
 BEGAN = 1_000_000

@@ -10,7 +10,7 @@ import pytest
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
 from raftoral.replay.history import DUE_MAX
-from raftoral.runtime.services.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.values import instant_of, millis_since_epoch
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from raftoral.errors import DefinitionRefused
-from raftoral.runtime.services import deploying
+from raftoral.runtime.definitions import deploying
 
 if TYPE_CHECKING:
     from raftoral.lang.compile import Compiled

@@ -16,14 +16,14 @@ from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, execution, outbox, schedules
 from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.schedules import Spec, run_id_of
-from raftoral.runtime.background.firing import Firing
-from raftoral.runtime.services.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.schedules.firing import Firing
 from raftoral.values import instant_of, millis_since_epoch
 from tests.virtual import run
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
-    from raftoral.runtime.services.routing import Routing
+    from raftoral.runtime.base.routing import Routing
 
 GROUP = GroupId(1)
 NINE = Millis(millis_since_epoch(datetime(2026, 11, 25, 9, tzinfo=UTC)))
@@ -136,7 +136,7 @@ class World:
 
 
 class _Routing:
-    """The world as `raftoral.runtime.services.routing.Routing`."""
+    """The world as `raftoral.runtime.base.routing.Routing`."""
 
     def __init__(self, world: World) -> None:
         self.state = world.state_of
@@ -146,8 +146,8 @@ class _Routing:
 
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftoral.runtime.background.firing.PAUSE_S", 0.001)
-    monkeypatch.setattr("raftoral.runtime.background.firing.LOOK_S", 0.01)
+    monkeypatch.setattr("raftoral.runtime.schedules.firing.PAUSE_S", 0.001)
+    monkeypatch.setattr("raftoral.runtime.schedules.firing.LOOK_S", 0.01)
 
 
 def ids(schedule: str, *minutes: int) -> list[RunId]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftoral.runtime import founding
-from raftoral.runtime.founding import Newcomer, may_found
+from raftoral.runtime.cluster import founding
+from raftoral.runtime.cluster.founding import Newcomer, may_found
 
 if TYPE_CHECKING:
     from collections.abc import Callable

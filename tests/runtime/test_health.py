@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftoral.ids import Millis
-from raftoral.runtime.health import Seen, Told, warnings_of
+from raftoral.runtime.monitoring.health import Seen, Told, warnings_of
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from raftoral.storage.room import GIB
 

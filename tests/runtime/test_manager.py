@@ -23,7 +23,7 @@ from raftoral.machines.commands import (
 )
 from raftoral.machines.execution import Execution
 from raftoral.replay.history import RunEnded, encode
-from raftoral.runtime.background.manager import (
+from raftoral.runtime.cluster.manager import (
     FORGET_EVERY_TICKS,
     FORGET_LIMIT,
     TAKE_OVER_LIMIT,

@@ -10,8 +10,8 @@ import pytest
 
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management, runs
-from raftoral.runtime.background.members import GIVEN_UP_S
-from raftoral.runtime.state import wrong_clock_ms
+from raftoral.runtime.cluster.members import GIVEN_UP_S
+from raftoral.runtime.monitoring.state import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore
 from tests.runtime.topology import Topology
 

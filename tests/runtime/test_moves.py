@@ -9,7 +9,7 @@ import pytest
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import MoveMember
-from raftoral.runtime.background import members
+from raftoral.runtime.cluster import members
 from tests.runtime.test_members import count_runs, owners, zero
 from tests.runtime.topology import Topology
 

@@ -30,7 +30,8 @@ from raftoral.formats import NEWEST
 from raftoral.groups.clock import SystemClock
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.replay.history import decode
-from raftoral.runtime import engine, joining
+from raftoral.runtime import engine
+from raftoral.runtime.cluster import joining
 from raftoral.runtime.config import NodeConfig
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore

@@ -33,15 +33,15 @@ from raftoral.replay.history import (
     decode,
     encode,
 )
-from raftoral.runtime.background.outbox import Outboxes
+from raftoral.runtime.control.outbox import Outboxes
 from tests.machines.checks import check_indexes
 from tests.virtual import run
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
-    from raftoral.runtime.services.lookup import Lookup
-    from raftoral.runtime.services.routing import Routing
-    from raftoral.runtime.services.starts import Starts
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.visibility.lookup import Lookup
 
 CHILDREN = 6
 
@@ -165,7 +165,7 @@ class World:
         policy: str,
         parent: bytes = b"",
     ) -> commands.StartRun:
-        """Resolve a start, as `raftoral.runtime.services.starts` does."""
+        """Resolve a start, as `raftoral.runtime.control.starts` does."""
         await self._pause()
         if self.chance.random() < self.loss:
             raise Unavailable("no answer from group 0")
@@ -324,7 +324,7 @@ def check_parents(world: World, parents: int, *, leave_early: bool) -> None:
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("PAUSE_FIRST_S", "PAUSE_MAX_S", "SETTLED_S"):
-        monkeypatch.setattr(f"raftoral.runtime.background.outbox.{name}", 0.001)
+        monkeypatch.setattr(f"raftoral.runtime.control.outbox.{name}", 0.001)
 
 
 @pytest.mark.parametrize("leave_early", [False, True], ids=["waiting", "leaving"])

@@ -22,7 +22,7 @@ from raftoral.errors import DefinitionRefused, NodeStopped, ReleaseTooOld, Usage
 from raftoral.formats import NEWEST, OLDEST
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management
-from raftoral.runtime.services.releases import Release
+from raftoral.runtime.cluster.releases import Release
 from tests.bench import app
 from tests.bench.processes import Cluster, Member, free_port
 

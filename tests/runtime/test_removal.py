@@ -7,7 +7,7 @@ import pytest
 from raftoral.errors import UsageError
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines import management
-from raftoral.runtime.services.removal import check_rest
+from raftoral.runtime.cluster.removal import check_rest
 from tests.machines.test_management import Zero
 
 

@@ -45,8 +45,8 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.replay.history import CellSet, decode
-from raftoral.runtime.background import manager
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.cluster import manager
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import replay
 from tests.bench.processes import free_port
 

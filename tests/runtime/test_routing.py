@@ -13,7 +13,7 @@ from raftoral import errors
 from raftoral.errors import NodeStopped, ProposalUnknown, RunConflict, Unavailable
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines import execution
-from raftoral.runtime.services.routing import Routing, refusal_of
+from raftoral.runtime.base.routing import Routing, refusal_of
 from tests.virtual import run
 
 if TYPE_CHECKING:

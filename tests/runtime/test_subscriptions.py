@@ -12,14 +12,14 @@ from raftoral.errors import NodeStopped, ProposalUnknown, Unavailable, UnknownRu
 from raftoral.ids import Epoch, GroupId, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import execution, runs
 from raftoral.replay.history import CellSet, Paused, Resumed, RunEnded, encode
-from raftoral.runtime.services.subscriptions import STANDING, STEPS, Subscriptions, Topic
+from raftoral.runtime.base.subscriptions import STANDING, STEPS, Subscriptions, Topic
 from tests.virtual import run
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from raftoral.replay.history import Event
-    from raftoral.runtime.services.routing import Routing
+    from raftoral.runtime.base.routing import Routing
 
 GROUP = GroupId(1)
 RUN = RunId("r")
@@ -82,7 +82,7 @@ class Net:
 
 
 class FakeRouting:
-    """What `Subscriptions` needs of `raftoral.runtime.services.routing.Routing`."""
+    """What `Subscriptions` needs of `raftoral.runtime.base.routing.Routing`."""
 
     def __init__(self, net: Net, node: NodeId) -> None:
         self.node = node

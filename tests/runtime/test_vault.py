@@ -12,7 +12,7 @@ from raftoral import Checkpoint, Compute, Flow, Parallel, ReceiveSignal, activit
 from raftoral.codec import bare, pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines.commands import Pause, Resume, Signal, StartRun
-from raftoral.runtime.sealing import Sealer
+from raftoral.runtime.base.sealing import Sealer
 from tests import virtual
 from tests.runtime.cluster import Port, check_history, cluster, end, registry
 

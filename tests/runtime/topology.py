@@ -22,7 +22,7 @@ from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
 from raftoral.machines.placement import slot_of
 from raftoral.raft.messages import ConfState, SnapshotMeta
-from raftoral.runtime.background.manager import Manager
+from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.config import NodeConfig
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.transport.base import Local

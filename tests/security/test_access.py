@@ -26,7 +26,7 @@ from raftoral.api import proto, server
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import main
 from raftoral.errors import Unavailable, UsageError
-from raftoral.runtime.services import access
+from raftoral.runtime.cluster import access
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of

@@ -23,7 +23,7 @@ from raftoral.groups.config import HostConfig
 from raftoral.replay.history import decode
 from raftoral.runtime import engine
 from raftoral.runtime.execution import executor, vault
-from raftoral.runtime.services.rhx import write_rhx
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
 from raftoral.testing.histories import departure, load
 from tests.bench.processes import free_port

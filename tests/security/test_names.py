@@ -10,7 +10,7 @@ from raftoral.ids import MANAGEMENT, Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines.commands import AddNode
 from raftoral.machines.management import Management
-from raftoral.runtime.names import Names
+from raftoral.runtime.cluster.names import Names
 from tests.security.authorities import Authority
 from tests.security.test_peers import ONE, THREE, TWO, Peer, Wire, introduce, on, until
 

@@ -23,11 +23,11 @@ from raftoral.owner import core
 from raftoral.owner.core import RunOwner
 from raftoral.replay.history import decode
 from raftoral.replay.wording import describe
+from raftoral.runtime.base.routing import Routing
+from raftoral.runtime.base.subscriptions import Subscriptions
+from raftoral.runtime.control.requests import Requests
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.facade import RunCalls
-from raftoral.runtime.services.requests import Requests
-from raftoral.runtime.services.routing import Routing
-from raftoral.runtime.services.subscriptions import Subscriptions
 from tests import transcript
 from tests.sim.cluster import Options
 from tests.sim.faults import CALM
@@ -176,12 +176,12 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
     def requested(self: Any, run_id: str, name: str, *_: Any) -> tuple[int, str, str]:
         return (
             self._routing.node,
-            "runtime.services.requests",
+            "runtime.control.requests",
             f"checks the value of signal {name} for run {run_id}",
         )
 
     def routed(self: Any, group: int, command: bytes) -> tuple[int, str, str]:
-        return self.node, "runtime.services.routing", f"proposes {words(command)} to group {group}"
+        return self.node, "runtime.base.routing", f"proposes {words(command)} to group {group}"
 
     def forwarded(self: Any, gid: int, to: int, queue: Any) -> tuple[int, str, str]:
         what = ", ".join(words(each.payload) for each in queue)
@@ -210,7 +210,7 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
             return None
         return (
             self._routing.node,
-            "runtime.services.subscriptions",
+            "runtime.base.subscriptions",
             f"wakes the request that waits for run {topic[1]}",
         )
 

@@ -22,7 +22,7 @@ import pytest
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, UsageError
 from raftoral.ids import GroupId, Index, NodeId, Term
 from raftoral.raft.messages import Entry, EntryKind, HardState
-from raftoral.runtime.joining import _keep
+from raftoral.runtime.cluster.joining import _keep
 from raftoral.storage import wal
 from raftoral.storage.base import Identity
 from raftoral.storage.folder import Folder

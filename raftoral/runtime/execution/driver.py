@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.attempts import Attempt, Attempts, Outcome
     from raftoral.runtime.execution.port import Port
     from raftoral.runtime.execution.vault import Vault
-    from raftoral.runtime.services.permits import Permit
+    from raftoral.runtime.queues.permits import Permit
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.executor")

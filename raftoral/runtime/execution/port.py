@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects.queues import Place
+    from raftoral.runtime.base.sealing import Sealer
     from raftoral.runtime.engine import Engine
-    from raftoral.runtime.sealing import Sealer
-    from raftoral.runtime.services.permits import Permit
+    from raftoral.runtime.queues.permits import Permit
 
 
 class Port(Protocol):
@@ -67,7 +67,7 @@ class Port(Protocol):
     def ask_permit(
         self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Have a call wait in a queue; see `raftoral.runtime.services.permits.Permits.ask`."""
+        """Have a call wait in a queue; see `raftoral.runtime.queues.permits.Permits.ask`."""
         ...
 
     def definition(self, run: Run) -> Definition | None:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from raftoral.machines.commands import Settle
     from raftoral.machines.runs import Run
     from raftoral.owner.core import Committed, Parked
+    from raftoral.runtime.base.sealing import Sealer
     from raftoral.runtime.execution.port import Port
-    from raftoral.runtime.sealing import Sealer
 
 log = logging.getLogger("raftoral.encryption")
 

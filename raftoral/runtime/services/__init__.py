@@ -1,1 +1,1 @@
-"""What callers can ask any node about runs, definitions, schedules and members."""
+"""Earlier import paths of public types."""

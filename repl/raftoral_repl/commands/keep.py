@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftoral.errors import UsageError
-from raftoral.runtime.services.rhx import exported, write_rhx
+from raftoral.runtime.history.rhx import exported, write_rhx
 from raftoral_repl import words
 from raftoral_repl.breakpoints import line_of, stops_at
 from raftoral_repl.commands.table import Unexpected, command, number

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.machines import owners
 from raftoral.owner import deciding
 from raftoral.owner.core import RunOwner
-from raftoral.runtime.background.manager import Manager
+from raftoral.runtime.cluster.manager import Manager
 from tests.sim.mutants import Mutant
 
 if TYPE_CHECKING:

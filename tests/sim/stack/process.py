@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Event, Result, StateMachine
     from raftoral.raft.messages import ConfState
-    from raftoral.runtime.joining import Membership
+    from raftoral.runtime.cluster.joining import Membership
     from tests.sim.node import SimNode
     from tests.sim.stack.cluster import StackCluster
 

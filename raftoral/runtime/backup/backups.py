@@ -1,0 +1,214 @@
+"""A consistent backup of a running cluster: the states of all groups at one moment, as one stream.
+
+Owns the cut through the groups and its parts while they are sent. The moment: each leader holds new
+proposals back and says which entry is its last; once all have said so, one member of each group takes its
+state at exactly that entry, and the leaders go on. So what is in the backup has all its causes in it: the
+child that a parent waits for, and the parent that a child answers, also where a client and no message of
+ours leads from one group to the next. Runs go on, their next commits wait for some milliseconds.
+
+The rule it keeps: no clock decides. A member gives its state only if a quorum confirms, after all leaders
+have answered, that nothing was committed behind that entry; else all begin again.
+
+Source: a consistent cut as in Chandy and Lamport, "Distributed Snapshots" (1985), with held senders in place
+of markers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, TypeVar, cast
+
+from raftoral.errors import NotLeader, RaftoralError, Unavailable
+from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, Term
+from raftoral.machines import management
+from raftoral.storage.backup import BackupWriter, Head, Place
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
+
+    from raftoral.groups.host import Host
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.storage.snapshots import SnapshotExport
+    from raftoral.values import Value
+
+T = TypeVar("T")
+
+HOLD_S: Final = 1.0
+"""How long a group waits at most for the others; where all of them answer it is some milliseconds."""
+
+AGAIN_S: Final = 0.2
+"""How soon all begin again if one group has no leader, or went on."""
+
+UNREAD_S: Final = 60.0
+"""How long a state is kept that is not read; meanwhile it takes disk space."""
+
+
+@dataclass(slots=True)
+class _State:
+    """The state of one group on its way out of this node."""
+
+    export: SnapshotExport
+    chunks: Iterator[bytes]
+    read_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Cut:
+    """Which node keeps the state of a group for us, and under which name."""
+
+    place: Place
+    node: NodeId
+    name: str
+
+
+class Backups:
+    """The backups that this node makes, and its part in those of others."""
+
+    def __init__(self, routing: Routing, host: Host, unique: Callable[[], str]) -> None:
+        self._routing = routing
+        self._host = host
+        self._unique = unique
+        self._states: dict[str, _State] = {}
+        routing.serve("backup.hold", self._hold)
+        routing.serve("backup.take", self._take)
+        routing.serve("backup.read", self._read)
+        routing.serve("backup.digest", self._digest)
+        routing.serve("backup.drop", self._drop)
+
+    async def stream(self) -> AsyncGenerator[bytes]:
+        """Yield the bytes of a backup (`raftoral.storage.backup`).
+
+        Raises `Unavailable` if a group has no leader, or if a node is lost on the way.
+        """
+        routing = self._routing
+        formed = management.cluster(routing.topology)
+        if formed is None:
+            raise Unavailable("this node has not heard from its cluster yet; try again")
+        cuts = await self._cut_all([MANAGEMENT, *routing.groups()])
+        try:
+            writer = BackupWriter()
+            yield writer.head(Head(formed[0], self._host.stamp_now(MANAGEMENT), routing.node))
+            for cut in cuts:
+                yield writer.group(cut.place)
+                while chunk := cast(
+                    "bytes", await routing.call(cut.node, "backup.read", [cut.name])
+                ):
+                    yield writer.chunk(chunk)
+            yield writer.end()
+        finally:
+            await self._drop_all(cuts)
+
+    # -------------------------------------------------------------- the moment
+    async def _cut_all(self, groups: list[GroupId]) -> list[_Cut]:
+        """Have the states of all groups kept as they are at one moment."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + self._routing.timeout_s
+        while True:
+            cuts: list[_Cut] = []
+            held, problem = await _each(map(self._hold_at_leader, groups))
+            if problem is None:
+                cuts, problem = await _each(self._take_at(*each) for each in held)
+            # A leader that does not hear this goes on by itself after a second.
+            call = self._routing.call
+            await _each(call(node, "backup.hold", [place.group, 0]) for node, place in held)
+            if problem is None:
+                return cuts
+            await self._drop_all(cuts)
+            if loop.time() + AGAIN_S > until:
+                raise Unavailable(f"the groups cannot be backed up now: {problem}")
+            await asyncio.sleep(AGAIN_S)
+
+    async def _hold_at_leader(self, group: GroupId) -> tuple[NodeId, Place]:
+        """Have the leader of a group hold back; return who it is, and its last entry."""
+        routing = self._routing
+        asked = [routing.node] if routing.is_here(group) else routing.reachable_members(group)
+        while asked:
+            node = asked.pop()
+            try:
+                last = await routing.call(node, "backup.hold", [group, 1])
+            except NotLeader as error:
+                if error.leader is None:
+                    raise
+                asked = [error.leader]
+                continue
+            index, term = cast("tuple[int, int]", last)
+            return node, Place(group, Index(index), Term(term))
+        raise Unavailable(f"no member of group {group} can be reached")
+
+    async def _take_at(self, node: NodeId, place: Place) -> _Cut:
+        name = await self._routing.call(node, "backup.take", [place.group, place.index, place.term])
+        return _Cut(place, node, cast("str", name))
+
+    async def _drop_all(self, cuts: list[_Cut]) -> None:
+        await _each(self._routing.call(cut.node, "backup.drop", [cut.name]) for cut in cuts)
+
+    # -------------------------------------------------------------- what a leader does for it
+    async def _hold(self, group: int, wanted: int) -> Value:
+        """Hold proposals back, or go on; return index and term of the last entry."""
+        member = self._host.groups.get(GroupId(group))
+        if member is None:
+            raise Unavailable(f"group {group} is not on this node any more")
+        last = member.hold(HOLD_S if wanted else 0.0)
+        self._host.schedule()
+        return [*last]
+
+    async def _take(self, group: int, index: int, term: int) -> Value:
+        """Keep the state of a group at its last entry; return its name."""
+        gid, now = GroupId(group), asyncio.get_running_loop().time
+        until = now() + HOLD_S
+        await self._host.read_barrier(gid, HOLD_S)
+        while self._host.groups[gid].store.applied < index and now() < until:
+            await self._host.read_barrier(gid, HOLD_S)
+        export = self._host.groups[gid].store.export()
+        if (export.meta.index, export.meta.term) != (index, term):
+            export.close()
+            raise Unavailable(f"group {group} went on")
+        name = self._unique()
+        self._states[name] = _State(export, iter(export), now())
+        return name
+
+    async def _read(self, name: str) -> Value:
+        """Return the next chunk of a state; nothing behind the last one."""
+        state = self._states.get(name)
+        if state is None:
+            raise Unavailable("the node that kept this state was restarted; begin the backup again")
+        state.read_at = asyncio.get_running_loop().time()
+        return next(state.chunks, b"")
+
+    async def _digest(self, name: str) -> Value:
+        """Return the digest of a state and drop it; others have the loop for most of the time."""
+        now = asyncio.get_running_loop().time
+        while True:
+            began = now()
+            if not await self._read(name):
+                digest = self._states[name].export.digest
+                await self._drop(name)
+                return digest
+            await asyncio.sleep(9 * (now() - began))
+
+    async def _drop(self, name: str) -> Value:
+        state = self._states.pop(name, None)
+        if state is not None:
+            state.export.close()
+        return None
+
+    def tick(self) -> None:
+        """Let go of what is not read any more."""
+        late = asyncio.get_running_loop().time() - UNREAD_S
+        for name in [name for name, state in self._states.items() if state.read_at < late]:
+            self._states.pop(name).export.close()
+
+
+async def _each(work: Iterable[Coroutine[None, None, T]]) -> tuple[list[T], RaftoralError | None]:
+    """Do all of ``work`` at once; return what came of it, and the first error."""
+    done: list[T] = []
+    problem: RaftoralError | None = None
+    for each in await asyncio.gather(*work, return_exceptions=True):
+        if isinstance(each, RaftoralError):
+            problem = problem or each
+        elif isinstance(each, BaseException):
+            raise each
+        else:
+            done.append(each)
+    return done, problem

@@ -1,0 +1,149 @@
+"""What the folders of lost clusters' nodes still hold, and a new cluster from it.
+
+Owns the choice of the best copy of each group, in Raft's own order: the last term, then the last index. The
+rule it keeps: the folders stay as they are, so that a wrong decision can be taken back.
+
+Everything in a log counts as committed here, since no majority is left to ask. That may add what no client
+got an answer for, and drops nothing that was acknowledged.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+from raftoral.groups.group import stamped
+from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, Term
+from raftoral.kv import MemoryKeyValue, Overlay
+from raftoral.machines import listing, management
+from raftoral.machines.execution import Execution
+from raftoral.machines.management import Management
+from raftoral.machines.refounding import GAP, ask_again
+from raftoral.machines.runs import NEVER
+from raftoral.machines.step import Step
+from raftoral.raft.messages import EntryKind
+from raftoral.runtime.backup.refounding import make_folder
+from raftoral.storage.backup import Place
+from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.snapshots import chunked
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+    from typing import Self
+
+    from raftoral.machines.base import StateMachine
+    from raftoral.storage.base import Identity, NodeStore
+    from raftoral.storage.group import GroupStore
+
+BYTES_AT_ONCE: Final = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """The best copy of a group; without a ``folder`` there is none.
+
+    ``at`` is the time of its newest entry, ``runs`` counts those that have not been removed. Of the group's
+    ``voters`` so many have left ``copies``.
+    """
+
+    group: GroupId
+    folder: Path | None = None
+    at: Millis = NEVER
+    runs: int = 0
+    copies: int = 0
+    voters: int = 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether any majority that acknowledged something has left one of the copies."""
+        return self.copies > 0 and self.copies + self.voters // 2 + 1 > self.voters
+
+
+class Recovery:
+    """The folders of the nodes that survived, claimed until the end of the context."""
+
+    def __init__(self, folders: Sequence[Path]) -> None:
+        """Open and compare them; `UsageError` unless all belong to one cluster and none is in use."""
+        self._stack = ExitStack()
+        self._stores: dict[Path, NodeStore] = {}
+        self._places: dict[GroupId, Place] = {}
+        self._states: dict[GroupId, Overlay] = {}
+        try:
+            for folder in folders:
+                self._open(folder)
+            self.found = self._compare()
+        except BaseException:
+            self._stack.close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def make_folder(self, folder: Path, name: str) -> Identity:
+        """Make the data folder of a new cluster's first node; see `raftoral.runtime.backup.refounding`."""
+        return make_folder(folder, self._groups(), name)
+
+    def _open(self, folder: Path) -> None:
+        if not (folder / "db").is_dir():
+            raise UsageError(f"{folder} is not the data folder of a node")
+        store = self._stack.enter_context(closing(RocksNodeStore(folder)))
+        identity = store.identity()
+        if identity is None or store.is_retired:
+            raise UsageError(f"the node of {folder} is in no cluster")
+        for other, known in self._stores.items():
+            there = known.identity()
+            if there is not None and there.cluster != identity.cluster:
+                raise UsageError(f"{folder} and {other} are of different clusters")
+        self._stores[folder] = store
+
+    def _compare(self) -> list[Found]:
+        copies: dict[GroupId, list[tuple[Term, Index, Path]]] = {}
+        for folder, node in self._stores.items():
+            for group in node.groups():
+                store = node.group(group)
+                if last := store.last_index():
+                    copies.setdefault(group, []).append((store.term(last), last, folder))
+        if MANAGEMENT not in copies:
+            raise UsageError("none of these folders has group 0, which knows the workflows")
+        zero = self._take(MANAGEMENT, copies[MANAGEMENT])
+        groups = sorted(management.groups(self._states[MANAGEMENT]))
+        return [zero, *(self._take(group, copies.get(group, [])) for group in groups)]
+
+    def _take(self, group: GroupId, copies: list[tuple[Term, Index, Path]]) -> Found:
+        """Choose the best copy of a group and apply its whole log, in memory only."""
+        if not copies:
+            self._states[group] = Overlay(MemoryKeyValue())
+            self._places[group] = Place(group, Index(GAP), Term(1))
+            return Found(group)
+        term, last, folder = max(copies)
+        store = self._stores[folder].group(group)
+        machine: StateMachine = Execution() if group != MANAGEMENT else Management()
+        self._states[group] = state = Overlay(store.machine)
+        self._places[group] = Place(group, Index(last + GAP), term)
+        _apply(store, machine, state)
+        runs = 0 if group == MANAGEMENT else sum(listing.counts(state).runs.values())
+        voters = store.initial_state()[1].voters
+        return Found(group, folder, machine.clock(state), runs, len(copies), len(voters))
+
+    def _groups(self) -> Iterator[tuple[Place, Iterator[bytes]]]:
+        for group, state in self._states.items():
+            place = self._places[group]
+            if group != MANAGEMENT:
+                ask_again(Step(state, place.index, Execution().clock(state)))
+            yield place, chunked(state.scan(b""), 0)
+
+
+def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
+    """Apply the entries of a log that the machine does not have yet."""
+    behind, at = Index(store.last_index() + 1), Index(store.applied + 1)
+    while at < behind:
+        for _, index, kind, data in store.entries(at, behind, BYTES_AT_ONCE):
+            if kind is EntryKind.NORMAL and data:
+                machine.apply(index, *stamped(data), state)
+            at = Index(index + 1)

@@ -1,0 +1,1 @@
+"""The cluster: bootstrap, membership, upgrades and tokens."""

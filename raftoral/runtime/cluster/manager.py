@@ -1,0 +1,270 @@
+"""Keeps this node's groups as group 0 says they should be, one small step at a time.
+
+Owns no state but what it has just seen. When something has changed, and each second, it compares what
+group 0 holds with what is: it opens the groups that this node belongs to and closes those that it has
+left, brings the groups that it leads to the members that they are meant to have (`members`), gives a
+group its slots, and hands over the runs of a member that is silent or is to leave. Each step is safe to
+repeat, so nothing here is remembered across a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, Protocol
+
+from raftoral.ids import MANAGEMENT, GroupId, NodeId
+from raftoral.machines import management, retention, runs
+from raftoral.machines.commands import Closed, Forget, OwnSlots, Publish, SetZone, TakeOver
+from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.cluster.members import Members, moved_away
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.groups.host import Host
+    from raftoral.kv import Reader
+    from raftoral.runtime.config import NodeConfig
+
+log = logging.getLogger("raftoral.manager")
+
+LOOK_EVERY_TICKS: Final = 10
+"""A second: how soon all is looked at again if nothing has changed, for what is due by time."""
+
+FORGET_EVERY_TICKS: Final = 100
+"""Ten seconds."""
+
+FORGET_LIMIT: Final = 1_000
+"""How many keys one entry removes, so that none takes long; a run of ten steps has about fifteen."""
+
+TAKE_OVER_LIMIT: Final = 1_000
+"""How many runs one entry takes over; a later tick sees what is left and takes more."""
+
+
+class Wiring(Protocol):
+    """What the manager needs from the code that builds the node."""
+
+    def open_group(self, group: GroupId) -> None:
+        """Drive a group that this node is to be a member of."""
+        ...
+
+    def close_group(self, group: GroupId) -> None:
+        """Stop driving a group, and remove what is stored of it."""
+        ...
+
+    def set_peers(self, peers: Mapping[NodeId, str]) -> None:
+        """Set the other nodes of the cluster, with their addresses."""
+        ...
+
+
+class Manager:
+    """The periodic work of one node; `tick` is called in the node's loop."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        incarnation: str,
+        config: NodeConfig,
+        host: Host,
+        wiring: Wiring,
+    ) -> None:
+        self._node = node
+        self.incarnation = incarnation
+        self._config = config
+        self._host = host
+        self._wiring = wiring
+        self._steps = Steps(host)
+        self._members = Members(node, config, host, self._steps)
+        self._leaving_since: dict[tuple[GroupId, NodeId], float] = {}
+        self._closed_since: dict[GroupId, float] = {}
+        self.stops = False
+        """Whether this node is about to stop, so that its groups are to give it no runs."""
+        self._ticks = 0
+        self._signs: object = None
+        """What was to be seen at the last look; None if a member is to come or to go."""
+
+    def tick(self) -> None:
+        """Compare what is with what should be, and start the next steps, if that can bring any."""
+        self._ticks += 1
+        signs = self._see()
+        if signs != self._signs or self._ticks % LOOK_EVERY_TICKS == 0:
+            self._look()
+            self._signs = signs if self._members.at_rest else None
+
+    def _see(self) -> object:
+        """Return what the next steps depend on, except time and members that are on their way."""
+        groups = self._host.groups
+        return (
+            self.incarnation,
+            self.stops,
+            self._steps.ended,
+            groups[MANAGEMENT].store.applied,
+            [(group, each.raw.leader, each.raw.conf) for group, each in groups.items()],
+            [node for node in groups[MANAGEMENT].raw.conf.members() if self._answers(node)],
+        )
+
+    def _look(self) -> None:
+        topology = self._host.groups[MANAGEMENT].state
+        present = list(management.nodes(topology))
+        if not present:
+            return
+        # A forgotten node still has to learn that, as long as it is in group 0.
+        members = self._host.groups[MANAGEMENT].raw.conf.members()
+        leavers = [each for each in management.gone(topology).values() if each.id in members]
+        known = {each.id: each.address for each in (*present, *leavers)}
+        self._wiring.set_peers({node: at for node, at in known.items() if node != self._node})
+        self._tell_zone(present)
+        desired = management.groups(topology)
+        learning = management.learners(topology)
+        leaving = management.leaving(topology)
+        for group in desired:
+            is_meant = self._node in (*desired[group], *learning.get(group, ()))
+            if group in self._host.groups:
+                if not is_meant and self._has_left(topology, group):
+                    self._wiring.close_group(group)
+            elif is_meant:
+                self._wiring.open_group(group)
+            else:
+                self._tell_closed(topology, group)
+        self._members.tick(topology)
+        for group in desired:
+            if group in self._host.groups:
+                conf = self._host.groups[group].raw.conf
+                out = [*leaving, *moved_away(topology, group, desired[group], conf)]
+                # A learner that is to vote is not ready yet; one in memory is as ready as it gets.
+                able = {*conf.voters, *({*conf.learners} - {*desired[group]})}
+                self._serve(group, management.cluster(topology), able, out)
+
+    def _tell_zone(self, present: list[management.Node]) -> None:
+        """Have group 0 know in which zone this node was started."""
+        zone = self._config.zone
+        if any(each.id == self._node and each.zone != zone for each in present):
+            self._steps.propose(MANAGEMENT, "zone", SetZone(self._node, zone).encode())
+
+    def _has_left(self, topology: Reader, group: GroupId) -> bool:
+        """Tell whether this node is out of a group in which it is not meant to be.
+
+        Nothing that it keeps of the group can be needed again: it votes only once group 0 was told
+        that it is in, and now it was told that it is out.
+        """
+        told = management.placed(topology, group)
+        return told is not None and self._node not in told[1]
+
+    def _tell_closed(self, topology: Reader, group: GroupId) -> None:
+        """Say that the data of a group is gone, so that this node may come back to it.
+
+        Not at once: what was sent to or by this member before must not meet the one that comes back.
+        Peers hang up on each other before a message can be on its way for so long.
+        """
+        if self._node not in management.moved_out(topology, group):
+            self._closed_since.pop(group, None)
+            return
+        now, told = asyncio.get_running_loop().time(), management.placed(topology, group)
+        since = self._closed_since.setdefault(group, now)
+        if told is not None and now - since > 2 * self._host.config.silence_max_ms / 1_000:
+            closed = Closed(group, self._node, told[0])
+            self._steps.propose(MANAGEMENT, f"closed-{group}", closed.encode())
+
+    # -------------------------------------------------------------- one execution group
+    def _serve(
+        self,
+        group: GroupId,
+        formed: tuple[str, int] | None,
+        able: set[NodeId],
+        leaving: list[NodeId],
+    ) -> None:
+        """Do what is due in a group; ``able`` are its members that can own runs."""
+        reader = self._host.groups[group].state
+        known = runs.members(reader)
+        if self.stops:
+            self._mark_as_down(group, known)
+        elif (
+            known.get(self._node) != (self.incarnation, True)
+            and self._node not in leaving
+            and self._node in able
+        ):
+            self._steps.propose(group, "publish", Publish(self._node, self.incarnation).encode())
+        if not self._host.groups[group].raw.is_leader:
+            return
+        if formed is not None and reader.get(runs.SLOT_MAP) is None:
+            bitmap = management.slots_of(group, formed[1])
+            self._steps.propose(group, "slots", OwnSlots(bitmap).encode())
+        self._replace_silent(group, known, able, leaving)
+        if self._ticks % FORGET_EVERY_TICKS == 0 and retention.waits(reader):
+            self._forget(group)
+
+    def _mark_as_down(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
+        """Have a group give this node no runs, which stops; alone it keeps them for its next start."""
+        up = [node for node, (_, is_up) in known.items() if is_up]
+        if self._node in up and len(up) > 1:
+            self._steps.propose(group, "stops", TakeOver(self._node, [], 0).encode())
+
+    def _replace_silent(
+        self,
+        group: GroupId,
+        known: dict[NodeId, tuple[str, bool]],
+        able: set[NodeId],
+        leaving: list[NodeId],
+    ) -> None:
+        """Hand over the runs of members that did not answer for an election timeout, or are down.
+
+        A member that is to leave is down before it is gone: it gets nothing new, and has a while to
+        hand over by itself what it owns, so that no attempt is thrown away. So does one that stops, for as
+        long as it answers.
+        """
+        up = [node for node, (_, is_up) in known.items() if is_up]
+        voters = self._host.groups[group].raw.status().conf.voters
+        # One that was moved out may have said that it is up just before it heard of that.
+        outside = sorted(node for node in up if node not in able)
+        alive = [node for node in up if node in able and self._answers(node)]
+        answering = {*alive, *filter(self._answers, leaving)}
+        if 2 * sum(node in voters for node in answering) <= len(voters):
+            return  # Not a quorum: this node is the one that is cut off.
+        silent = sorted({*up} - {*alive, *outside})
+        reader = self._host.groups[group].state
+        for lost in silent:
+            if any(runs.owned_ids(reader, lost)):
+                log.warning(
+                    "group %d: node %d does not answer; other nodes take over its runs", group, lost
+                )
+        for key in [
+            key for key in self._leaving_since if key[0] == group and key[1] not in leaving
+        ]:
+            del self._leaving_since[key]  # It may come back and go again, with as much time.
+        heirs = [node for node in alive if node not in leaving]
+        for node in leaving:
+            if node in alive:
+                self._steps.propose(group, f"leaves-{node}", TakeOver(node, heirs, 0).encode())
+        down = known.keys() - {*up, self._node}
+        stopping = {
+            node for node in down if node in able and node not in leaving and self._answers(node)
+        }
+        left = sorted(node for node in down - stopping if any(runs.owned_ids(reader, node)))
+        for lost in (*silent, *outside, *left):
+            if not (lost in leaving and self._may_finish(group, lost)):
+                command = TakeOver(lost, heirs, TAKE_OVER_LIMIT)
+                self._steps.propose(group, f"lost-{lost}", command.encode())
+
+    def _may_finish(self, group: GroupId, node: NodeId) -> bool:
+        """Tell whether a node that is to leave still has time to hand over its runs itself."""
+        now = asyncio.get_running_loop().time()
+        since = self._leaving_since.setdefault((group, node), now)
+        return self._answers(node) and now - since < self._config.leave_grace.total_seconds()
+
+    def _answers(self, node: NodeId) -> bool:
+        return node == self._node or self._host.heard(node) <= self._config.election_timeout_s
+
+    def _forget(self, group: GroupId) -> None:
+        command = Forget(FORGET_LIMIT).encode()
+
+        async def until_few() -> None:
+            """Repeat it while there is more than one entry takes."""
+            result = await self._host.propose(group, command, timeout=2.0)
+            while result[0] == "ok" and result[1] >= FORGET_LIMIT:
+                result = await self._host.propose(group, command, timeout=2.0)
+
+        self._steps.once(group, "forget", until_few)
+
+    def close(self) -> None:
+        """Stop what is under way."""
+        self._steps.close()

@@ -1,0 +1,135 @@
+"""Notices that this node's disk is an older copy of itself: its peers know what it had stored.
+
+Every two seconds a node tells its peers the last committed entry that it has of each group, if that changed, and
+they keep it with their copy of the group. It asks each peer for this once, when it first hears of it, and
+compares the answer with its own logs as they were at its start, since the leader fills them up at once. The rule
+it keeps: a node stops only on proof. A committed entry never
+leaves a log, except behind a snapshot; so a log that ends before it, or has another entry there, is not the one
+that had it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, cast
+
+from raftoral.errors import CorruptionError, RaftoralError, UsageError
+from raftoral.ids import GroupId, Index, NodeId, Term
+from raftoral.machines import management
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.values import Value
+
+
+TELL_EVERY_TICKS: Final = 8
+"""Two seconds."""
+
+
+class Resets:
+    """What this node asks its peers about itself, and what it tells them about them."""
+
+    def __init__(self, routing: Routing, host: Host) -> None:
+        self._routing = routing
+        self._host = host
+        self._ticks = 0
+        self._began: dict[GroupId, Index] = {}
+        """Where each log ended when this node started."""
+        self._told: dict[GroupId, Index] = {}
+        self._asked: dict[NodeId, asyncio.Task[None]] = {}
+        self._telling: set[asyncio.Task[None]] = set()
+        self._proof: CorruptionError | None = None
+        routing.serve_peer("log.remember", self._remember)
+        routing.serve_peer("log.remembered", self._remembered)
+
+    def tick(self) -> None:
+        """Ask peers that are new, tell all; raise `CorruptionError` once one has given proof."""
+        if self._proof is not None:
+            raise self._proof
+        if not self._ticks:
+            self._began = {g: each.store.last_index() for g, each in self._host.groups.items()}
+        start = asyncio.get_running_loop().create_task
+        nodes = [each.id for each in management.nodes(self._routing.topology)]
+        peers = [each for each in nodes if self._routing.is_connected(each)]
+        for node in peers:
+            if node not in self._asked:
+                self._asked[node] = start(self._ask(node))
+        self._ticks += 1
+        if self._ticks % TELL_EVERY_TICKS == 0 and (news := self._news()):
+            # Who has not answered yet must not take what is stored now for what was stored before.
+            for node in [each for each in peers if self._asked[each].done()]:
+                task = start(self._tell(node, news))
+                self._telling.add(task)
+                task.add_done_callback(self._telling.discard)
+
+    def close(self) -> None:
+        """Stop asking."""
+        for task in (*self._asked.values(), *self._telling):
+            task.cancel()
+
+    # -------------------------------------------------------------- telling
+    def _news(self) -> list[Value]:
+        """Return group, index and term of the last entry applied, where there is a new one."""
+        news: list[Value] = []
+        for group, member in self._host.groups.items():
+            index = member.store.applied
+            if index != self._told.get(group):
+                self._told[group] = index
+                news.append([group, index, member.store.term(index)])
+        return news
+
+    async def _tell(self, node: NodeId, news: list[Value]) -> None:
+        with suppress(RaftoralError):
+            await self._routing.call(node, "log.remember", [news])
+
+    async def _remember(self, node: NodeId, news: list[tuple[int, int, int]]) -> Value:
+        for group, index, term in news:
+            member = self._host.groups.get(GroupId(group))
+            if member is None:
+                continue
+            known, members = member.store.acknowledged, member.raw.conf.members()
+            if node in members and known.get(node, (0, 0))[0] < index:
+                others = {each: entry for each, entry in known.items() if each in members}
+                member.store.set_acknowledged({**others, node: (Index(index), Term(term))})
+        return None
+
+    # -------------------------------------------------------------- asking
+    async def _ask(self, node: NodeId) -> None:
+        try:
+            answer = await self._routing.call(node, "log.remembered", [])
+        except UsageError:
+            return  # It has an older release, which keeps nothing of the kind.
+        except RaftoralError:
+            del self._asked[node]
+            return
+        for group, index, term in cast("list[tuple[int, int, int]]", answer):
+            self._compare(node, GroupId(group), Index(index), Term(term))
+
+    async def _remembered(self, node: NodeId) -> Value:
+        """Return for each group the entry that ``node`` is known to have: group, index, term."""
+        return [
+            [group, *member.store.acknowledged[node]]
+            for group, member in self._host.groups.items()
+            if node in member.store.acknowledged
+        ]
+
+    def _compare(self, peer: NodeId, group: GroupId, index: Index, term: Term) -> None:
+        member = self._host.groups.get(group)
+        began = self._began.get(group)
+        if member is None or not began:
+            return  # It is not in the group any more, or is new there.
+        store = member.store
+        if index > began:
+            there = f"its log ended at {began}"
+        elif index >= store.first_index() - 1 and store.term(index) != term:
+            there = "its log has another one there"
+        else:
+            return
+        self._proof = CorruptionError(
+            f"the data folder of this node is an older copy: node {peer} knows that this node had stored "
+            f"entry {index} of group {group}, but {there}. The node stops, since it could let the cluster "
+            f"forget what was promised. Remove it with `raftoral nodes remove {self._routing.node}`, and "
+            "start it with --join and an empty --data folder"
+        )

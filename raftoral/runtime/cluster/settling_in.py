@@ -1,0 +1,116 @@
+"""The last step of a start: group 0 knows this node as it is now, and what it can run.
+
+Owns what a node proposes to group 0 about itself. Everything is asked for until it is answered, however
+long that takes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftoral.errors import Unavailable, UsageError
+from raftoral.formats import NEWEST
+from raftoral.ids import MANAGEMENT
+from raftoral.machines import management
+from raftoral.machines.commands import AddNode, FormCluster, MoveNode
+from raftoral.runtime.cluster.joining import FOUNDER
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from raftoral.groups.host import Host
+    from raftoral.machines.command import Command
+    from raftoral.registry.definition import Definition
+    from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.storage.base import Identity
+
+T = TypeVar("T")
+
+log = logging.getLogger("raftoral.node")
+
+ANSWER_SECONDS: Final = 2.0
+PAUSE_SECONDS: Final = 0.05
+
+
+async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -> None:
+    """Wait until group 0 knows this node; ``groups`` counts the execution groups that it has.
+
+    Raises `UsageError` for what group 0 refuses.
+    """
+    if me.node == FOUNDER:
+        # A founder may have been stopped before its first commands were committed. Later it has
+        # given some of its groups away, so their number says nothing any more.
+        if management.cluster(host.groups[MANAGEMENT].state) is None:
+            await _insist(host, FormCluster(me.cluster, groups, NEWEST))
+        await _insist(host, _founding(me, config))
+    if config.groups is not None:
+        await _insist(host, FormCluster(me.cluster, config.groups))
+    else:
+        await _until_answered(partial(host.read_barrier, MANAGEMENT, timeout=ANSWER_SECONDS))
+    known = management.node(host.groups[MANAGEMENT].state, me.node)
+    here = config.reachable_at, config.http
+    if known is not None and (known.address, known.http) != here:
+        await _insist(host, MoveNode(me.node, *here))
+
+
+def _founding(me: Identity, config: NodeConfig) -> AddNode:
+    return AddNode(
+        me.cluster, me.name, config.reachable_at, config.http, in_memory=config.in_memory
+    )
+
+
+async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> None:
+    """Wait until ``expect`` nodes are in the cluster, and as many vote in each group here, or three.
+
+    A founder begins alone. What it acknowledged before would be on its disk only. Other voters are not
+    waited for: one that joined and died at once would hold up all who join later.
+    """
+    copies = min(expect, management.GROUP_MEMBERS_MAX)
+    while True:
+        zero = host.groups[MANAGEMENT]
+        present = len(list(management.nodes(zero.state)))
+        meant = {
+            **management.groups(zero.state),
+            MANAGEMENT: management.management_voters(zero.state),
+        }
+        if present < expect:
+            say(f"the cluster is being founded: {present} of {expect} nodes are in it")
+        elif all(
+            len(here.raw.conf.voters) >= min(copies, len(meant[group]))
+            for group, here in host.groups.items()
+        ):
+            return
+        else:
+            say("the groups of the cluster are being copied to its new nodes")
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
+async def deploy_all(definitions: Iterable[Definition], deploying: Deploying) -> list[str]:
+    """Deploy the application's Python workflows; return what is refused, whose runs are not owned."""
+    refused = []
+    for definition in definitions:
+        try:
+            await _until_answered(partial(deploying.deploy, definition))
+        except UsageError as error:
+            refused.append(str(error))
+            log.warning("%s", error)
+    return refused
+
+
+async def _insist(host: Host, command: Command) -> None:
+    ask = partial(host.propose, MANAGEMENT, command.encode(), timeout=ANSWER_SECONDS)
+    result = await _until_answered(ask)
+    if result[0] == "refused":
+        raise UsageError(result[2])
+
+
+async def _until_answered(ask: Callable[[], Awaitable[T]]) -> T:
+    while True:
+        try:
+            return await ask()
+        except Unavailable:
+            await asyncio.sleep(PAUSE_SECONDS)

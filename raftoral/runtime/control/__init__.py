@@ -1,0 +1,1 @@
+"""Controlling runs: start, signal, query, cancel and fork, and messages between groups."""

@@ -1,0 +1,1 @@
+"""Workflow definitions: deploys, versions, drafts and amendments."""

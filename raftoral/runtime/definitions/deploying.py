@@ -1,0 +1,229 @@
+"""Definitions as users bring them, and as requests need them: deployed, listed, found.
+
+Owns nothing: group 0 holds the definitions. The rule it keeps: before a definition is said not to
+be there, the leader of group 0 was asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftoral.errors import DefinitionRefused, LimitExceeded, UnknownDefinition
+from raftoral.formats import OLDEST
+from raftoral.ids import MANAGEMENT
+from raftoral.lang.compile import compile_source
+from raftoral.lang.render import render_all
+from raftoral.lang.source import Source
+from raftoral.lang.verify import new_forms
+from raftoral.machines import management
+from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
+from raftoral.registry import catalog
+from raftoral.registry.definition import Definition, python_definition, rwf_definition
+from raftoral.runtime.views import DefinitionView
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.runs import Run
+    from raftoral.replay.effects import Workflow
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.definitions.edits import Edits
+    from raftoral.security.signing import Verifier
+    from raftoral.values import Value
+
+DEPLOY_BYTES_MAX: Final = 4 * 2**20
+
+
+class Deploying:
+    """The registry as one node sees it."""
+
+    def __init__(
+        self, routing: Routing, edits: Edits | None = None, verifier: Verifier | None = None
+    ) -> None:
+        """With ``edits`` other code takes the place of what is deployed under the same version.
+
+        With a ``verifier`` only signed definitions are taken; what the application registers has no signature.
+        """
+        self._routing = routing
+        self._edits = edits
+        self._verifier = verifier
+
+    async def deploy_text(self, path: str, text: str) -> list[DefinitionView]:
+        """Compile a `.rwf` source and deploy every workflow in it; `DefinitionRefused` shows why not."""
+        self._check([], b"")
+        self._routing.check_room(MANAGEMENT)
+        # A large text takes longer than an election timeout, and the loop has heartbeats to send.
+        compiled = await asyncio.to_thread(compile_source, Source(path, text))
+        if any(each.severity == "error" for each in compiled.diagnostics):
+            raise DefinitionRefused(render_all(compiled.diagnostics, Source(path, text)))
+        if not compiled.units:
+            raise DefinitionRefused(f"{path} holds no workflow, so there is nothing to deploy")
+        return await self._deploy_all(list(map(rwf_definition, compiled.units)), [], "", "")
+
+    async def deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
+        """Deploy a Python workflow: its name, version and the hash of its code."""
+        self._routing.check_room(MANAGEMENT)
+        return await self.deploy(python_definition(workflow))
+
+    async def deploy(self, definition: Definition) -> DefinitionView:
+        """Put a definition into the registry; the same meaning again changes nothing."""
+        self._check_readable([definition])
+        edited = await self._take_edits([definition])
+        command = DeployVersion(definition.encode()).encode()
+        result = await self._routing.propose(MANAGEMENT, command)
+        return self._view(definition, new=bool(result[1] or edited))
+
+    async def _take_edits(self, definitions: list[Definition]) -> list[Definition]:
+        """Put edited code under the versions that it has, where that is allowed; return what was edited."""
+        edited = []
+        for new in definitions if self._edits is not None else ():
+            assert self._edits is not None
+            if (old := self._edits.replaced_by(new)) is not None:
+                edit = await self._edits.compared(old, new)
+                await self._amend(new, old.meaning_hash)
+                edit.tell()
+                edited.append(new)
+        return edited
+
+    def _check(self, definitions: list[Definition], signature: bytes) -> None:
+        if self._verifier is not None:
+            self._verifier.check([each.encode() for each in definitions], signature)
+
+    def _check_readable(self, definitions: list[Definition]) -> None:
+        """Refuse what the release before cannot read, as long as a node may run it."""
+        if management.cluster_format(self._routing.topology) != OLDEST:
+            return
+        for each in definitions:
+            if each.kind == "rwf" and (forms := new_forms(each.ir)):
+                raise DefinitionRefused(
+                    f"{each.name} uses `{forms[0]}`, which the release before cannot read. Finish the "
+                    "upgrade first: `raftoral upgrade` shows what is missing"
+                )
+
+    async def deploy_all(
+        self,
+        definitions: list[Definition],
+        checked_against: list[str],
+        by: str,
+        note: str,
+        signature: bytes = b"",
+        checks: Sequence[str] = (),
+    ) -> list[DefinitionView]:
+        """Put several definitions into the registry, all or none; see `raftoral.registry.catalog.add_all`."""
+        self._check(definitions, signature)
+        return await self._deploy_all(definitions, checked_against, by, note, checks)
+
+    async def _deploy_all(
+        self,
+        definitions: list[Definition],
+        checked_against: list[str],
+        by: str,
+        note: str,
+        checks: Sequence[str] = (),
+    ) -> list[DefinitionView]:
+        self._routing.check_room(MANAGEMENT)
+        if management.cluster_format(self._routing.topology) == OLDEST:
+            self._check_readable(definitions)
+            # Nodes of the release before know no such command. They get one after the other, as from there.
+            return [await self.deploy(each) for each in definitions]
+        encoded = [each.encode() for each in definitions]
+        if sum(map(len, encoded)) > DEPLOY_BYTES_MAX:
+            raise LimitExceeded(
+                f"one deploy takes at most {DEPLOY_BYTES_MAX // 2**20} MiB of definitions; deploy these "
+                "files in several steps"
+            )
+        edited = await self._take_edits(definitions)
+        command = DeployAll(encoded, checked_against, by, note, [*checks]).encode()
+        added = cast("list[Value]", (await self._routing.propose(MANAGEMENT, command))[1])
+        return [
+            self._view(each, new=each in edited or [each.name, each.version] in added)
+            for each in definitions
+        ]
+
+    async def amend(
+        self, definition: Definition, instead_of: str, signature: bytes = b""
+    ) -> DefinitionView:
+        """Put other code under a deployed version; its runs go on with it.
+
+        ``instead_of`` is the meaning that the version had when its runs were compared with the new
+        code. `DefinitionRefused` if it is not deployed, or was amended meanwhile.
+        """
+        self._check([definition], signature)
+        return await self._amend(definition, instead_of)
+
+    async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:
+        self._check_readable([definition])
+        command = AmendVersion(definition.encode(), instead_of).encode()
+        result = await self._routing.propose(MANAGEMENT, command)
+        return self._view(definition, new=bool(result[1]))
+
+    def definitions(self) -> list[DefinitionView]:
+        """Return every deployed version, by name."""
+        return [self._view(each) for each in catalog.all_definitions(self._routing.topology)]
+
+    async def newest(self) -> list[Definition]:
+        """Return the newest version of each workflow."""
+        return [
+            *{each.name: each for each in catalog.all_definitions(self._routing.topology)}.values()
+        ]
+
+    def known(self, name: str, version: int, meaning_hash: str) -> Definition | None:
+        """Return a revision of a definition if this node knows it already."""
+        return catalog.revision(self._routing.topology, name, version, meaning_hash)
+
+    async def of_run(self, run: Run) -> Definition:
+        """Return the code that a run goes on with."""
+        found = self.known(run.name, run.version, run.meaning_hash)
+        return found or await self.find(run.name, run.version)
+
+    async def find(self, name: str, version: int | None, run_id: str = "") -> Definition:
+        """Return a deployed definition; without a version the one that a new run with that id takes."""
+        reader = self._routing.topology
+        found = None if version is None else catalog.find(reader, name, version)
+        if found is None:
+            await self._routing.barrier(MANAGEMENT)
+            if version is None:
+                found = catalog.for_new_runs(reader, name, run_id)
+            else:
+                found = catalog.find(reader, name, version)
+        if found is None:
+            raise UnknownDefinition(_unknown(reader, name, version))
+        return found
+
+    def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
+        now = catalog.standing(self._routing.topology, definition.name, definition.version)
+        return DefinitionView(
+            definition.name,
+            definition.version,
+            definition.kind,
+            definition.meaning_hash,
+            new,
+            now.state,
+            now.percent,
+            now.at,
+            now.by,
+            now.note,
+            now.check,
+        )
+
+
+def _unknown(reader: Reader, name: str, version: int | None) -> str:
+    all_known = [*catalog.all_definitions(reader)]
+    known = sorted({each.name for each in all_known})
+    if name in known:
+        newest = max(each.version for each in all_known if each.name == name)
+        if version is None and catalog.standing(reader, name, newest).state == catalog.DRAFT:
+            return (
+                f"{name} version {newest} is a draft: new runs can begin once two nodes of each group have "
+                "its code. `raftoral nodes` shows which lack it"
+            )
+        if version is None:
+            return (
+                f"no version of workflow {name} is active, so it takes no new runs. To change that: "
+                f"`raftoral versions activate {name}@{newest}`"
+            )
+        return f"workflow {name} has no version {version}; the newest is {newest}"
+    deployed = f"deployed are: {', '.join(known[:10])}" if known else "nothing is deployed yet"
+    return f"no workflow is called {name!r}; {deployed}. Deploy it with `raftoral deploy FILE`, or give it to a node in its Registry"

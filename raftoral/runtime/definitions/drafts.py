@@ -1,0 +1,76 @@
+"""Lets new runs take the drafts of Python versions, once enough nodes have their code.
+
+Owns no state but what it asked last. The leader of group 0 asks all nodes each second while there is a draft. Two
+members of each group have to have the code, or its only one, so that a run can go on when its owner is lost.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import MANAGEMENT, NodeId
+from raftoral.machines import management
+from raftoral.machines.commands import Enact
+from raftoral.registry import catalog
+from raftoral.runtime.base.steps import Steps
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftoral.groups.host import Host
+    from raftoral.kv import Reader
+    from raftoral.registry.definition import Definition
+    from raftoral.runtime.definitions.versions import Versions
+
+ASK_EVERY_TICKS: Final = 4
+"""A second."""
+
+COPIES: Final = 2
+
+
+class Drafts:
+    """The drafts, as the node sees them that leads group 0; all methods belong to the node's loop."""
+
+    def __init__(self, host: Host, versions: Versions) -> None:
+        self._host = host
+        self._versions = versions
+        self._steps = Steps(host)
+        self._looked_at = -1
+        self._drafts: list[Definition] = []
+        self._ticks = 0
+
+    def tick(self) -> None:
+        """Ask the nodes for the code of drafts, if there are any."""
+        zero = self._host.groups[MANAGEMENT]
+        if not zero.raw.is_leader:
+            return
+        self._ticks += 1
+        if zero.store.applied != self._looked_at:
+            self._looked_at = zero.store.applied
+            self._drafts = catalog.drafts(zero.state)
+        elif self._ticks % ASK_EVERY_TICKS:
+            return
+        if self._drafts:
+            self._steps.once(MANAGEMENT, "drafts", self._ask)
+
+    async def _ask(self) -> None:
+        drafts, zero = self._drafts, self._host.groups[MANAGEMENT]
+        for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
+            able = [NodeId(node) for node, why in nodes.items() if not why]
+            if _is_enough(zero.state, able):
+                command = Enact(draft.name, draft.version).encode()
+                await self._host.propose(MANAGEMENT, command, timeout=2.0)
+
+    def close(self) -> None:
+        """Stop what is under way."""
+        self._steps.close()
+
+
+def _is_enough(topology: Reader, able: Collection[NodeId]) -> bool:
+    """Tell whether two members of each group are among ``able``, or its only one."""
+    learning = management.learners(topology)
+    for group, members in management.groups(topology).items():
+        all_of_it = {*members, *learning.get(group, ())}
+        if len(all_of_it.intersection(able)) < min(COPIES, len(all_of_it)):
+            return False
+    return bool(able)

@@ -1,0 +1,95 @@
+"""Development: other code takes the place of what is deployed under the same version.
+
+Owns what a developer has to know of that: what changed, which live runs continue with the new code, and
+which do not fit it. Those keep their `.rwf` code, or are parked until Python code fits them. A node does this only while it is alone, so
+that it never changes the code of a real cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.machines import management, runs
+from raftoral.registry import catalog
+from raftoral.registry.definition import changes
+from raftoral.replay.divergence import explain
+from raftoral.runtime.base.sealing import is_encrypted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.ids import RunId
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.loader import Loader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.watchdog import Watchdog
+
+log = logging.getLogger("raftoral.dev")
+
+NAMED_MAX: Final = 10
+
+
+class Edit(NamedTuple):
+    """New code under a deployed version, with the live runs that fit it and those that do not."""
+
+    old: Definition
+    new: Definition
+    fit: list[RunId]
+    unfit: list[RunId]
+
+    def tell(self) -> None:
+        """Log what changed, and what becomes of the live runs. The executor says why one does not fit."""
+        what = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
+        text = f"{self.new} has new code{what and f' ({what} changed)'}"
+        if self.fit:
+            text += f"; live runs that continue with it: {len(self.fit)}"
+        if self.unfit:
+            named = ", ".join(self.unfit[:NAMED_MAX]) + ", ..." * (len(self.unfit) > NAMED_MAX)
+            do = "keep the old code" if self.old.kind == "rwf" else "wait for code that fits them"
+            text += f"; live runs that {do}: {named}"
+        log.log(logging.WARNING if self.unfit else logging.INFO, "%s", text)
+
+
+class Edits:
+    """The edits of one node's application; all methods belong to the node's loop."""
+
+    def __init__(self, routing: Routing, loader: Loader, watchdog: Watchdog) -> None:
+        self._routing = routing
+        self._loader = loader
+        self._watchdog = watchdog
+
+    def replaced_by(self, new: Definition) -> Definition | None:
+        """Return the deployed definition whose place ``new`` is to take; None if there is none."""
+        topology = self._routing.topology
+        if len([*management.nodes(topology)]) > 1 or not catalog.conflict(topology, new):
+            return None
+        return catalog.find(topology, new.name, new.version)
+
+    async def compared(self, old: Definition, new: Definition) -> Edit:
+        """Replay the live runs of a version on its new code."""
+        edit = Edit(old, new, [], [])
+        for run_id, stored in [*self._live(new)]:
+            history = (
+                await self._routing.encryption.shown(stored) if is_encrypted(stored) else stored
+            )
+            (edit.fit if self._repeats(new, run_id, history) else edit.unfit).append(run_id)
+            await asyncio.sleep(0)  # The loop has heartbeats to send.
+        return edit
+
+    def _live(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
+        for group in self._routing.groups():
+            reader = self._routing.state(group)
+            for run_id in runs.live_ids(reader):
+                run = runs.find(reader, run_id)
+                if run and (run.name, run.version) == (definition.name, definition.version):
+                    yield run_id, runs.history(reader, run_id)
+
+    def _repeats(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
+        try:
+            with self._watchdog:
+                return explain(run_id, self._loader.start(new), history) is None
+        except BaseException:  # Even a KeyboardInterrupt is the workflow's own here.
+            log.debug("run %s", run_id, exc_info=True)
+            return False

@@ -1,0 +1,139 @@
+"""What becomes of a deployed version: it takes new runs, it does not, or it is removed.
+
+Owns nothing: group 0 holds the versions (`raftoral.registry.catalog`). The rule it keeps: no version is removed
+that a run needs, since a run goes on with the code that it began with.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, cast
+
+from raftoral.errors import DefinitionRefused, RunEnded, Unavailable
+from raftoral.ids import MANAGEMENT, Index, NodeId, RunId
+from raftoral.machines import runs
+from raftoral.machines.commands import SetStanding
+from raftoral.machines.listing import Filter
+from raftoral.registry import catalog
+from raftoral.registry.definition import Definition
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.ids import GroupId
+    from raftoral.registry.loader import Loader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.execution.executor import Executor
+    from raftoral.runtime.visibility.listing import Listing
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
+
+SHOWN: Final = 5
+GAPS_MAX: Final = 10
+AGAIN_S: Final = 0.05
+
+
+class Versions:
+    """The versions as one node changes them."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        listing: Listing,
+        loader: Loader,
+        lookup: Lookup,
+        definitions: Deploying,
+        executors: Mapping[GroupId, Executor],
+    ) -> None:
+        self._routing = routing
+        self._listing = listing
+        self._loader = loader
+        self._lookup = lookup
+        self._definitions = definitions
+        self._executors = executors
+        routing.serve("definition.missing", self._serve_missing)
+        routing.serve("definition.gaps", self._serve_gaps)
+        routing.serve("run.migrate", self._serve_migrate)
+        self._gaps: tuple[int, list[str]] = -1, []
+
+    async def migrate(self, run_id: str, version: int, other_undo: bool = False) -> None:
+        """Let a live run go on with another version; its owner compares that with the history.
+
+        Raises `RunConflict` if it does not fit, and `Unavailable` if a step of the run was under way for as
+        long as a request may take.
+        """
+        now = asyncio.get_running_loop().time
+        until = now() + self._routing.timeout_s
+        while True:
+            run = await self._lookup.show(run_id)
+            if run.ended:
+                raise RunEnded(f"run {run_id} has ended: it is {run.status}")
+            if run.version == version:
+                return
+            owner = NodeId(run.owner or self._routing.node)
+            try:
+                if owner == self._routing.node:
+                    await self._serve_migrate(run_id, version, other_undo)
+                else:
+                    await self._routing.call(owner, "run.migrate", [run_id, version, other_undo])
+            except Unavailable:
+                if now() > until:
+                    raise
+                await asyncio.sleep(AGAIN_S)
+
+    async def _serve_migrate(self, run_id: str, version: int, other_undo: bool) -> Value:
+        group = self._routing.group_of(runs.check_known_id(run_id))
+        self._routing.check_here([group])
+        run = await self._lookup.find(group, RunId(run_id))
+        definition = await self._definitions.find(run.name, version)
+        index = Index(self._routing.applied(MANAGEMENT))
+        self._routing.check_here([group])  # It may have moved meanwhile.
+        await self._executors[group].migrate(run.id, definition, index, other_undo=other_undo)
+        return None
+
+    async def missing(self, definitions: list[Definition]) -> list[dict[int, str]]:
+        """Return for each definition why nodes could not own its runs, by node; empty for one that could.
+
+        Nodes that do not answer within two seconds, or run an older release, are left out.
+        """
+        encoded: list[Value] = [replace(each, source="").encode() for each in definitions]
+        found: list[dict[int, str]] = [{} for _ in definitions]
+        answers = await self._routing.ask_all("definition.missing", self._serve_missing, [encoded])
+        for node, answer in answers.items():
+            for reasons, why in zip(found, answer, strict=True):
+                reasons[node] = str(why)
+        return found
+
+    async def gaps(self) -> dict[NodeId, list[str]]:
+        """Return why nodes could not own new runs of some Python workflows; only nodes with a reason."""
+        found = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
+        return {node: [str(why) for why in reasons] for node, reasons in found.items() if reasons}
+
+    async def _serve_gaps(self) -> Value:
+        """Return what this application lacks; worked out anew when group 0 has changed."""
+        index = self._routing.applied(MANAGEMENT)
+        if self._gaps[0] != index:
+            deployed = catalog.in_use(self._routing.topology)
+            reasons = [self._loader.missing(each) for each in deployed if each.kind == "python"]
+            self._gaps = index, [*filter(None, reasons)][:GAPS_MAX]
+        return [*self._gaps[1]]
+
+    async def _serve_missing(self, encoded: list[Value]) -> Value:
+        return [self._loader.missing(Definition.decode(cast("bytes", each))) for each in encoded]
+
+    async def stand(
+        self, name: str, version: int, state: str, percent: int, by: str, note: str
+    ) -> None:
+        """Activate, retire or remove a version; `DefinitionRefused` says what has to happen first."""
+        if state == catalog.REMOVED:
+            runs = await self._listing.page(Filter(name=name, version=version), SHOWN, None)
+            if runs:
+                ids = ", ".join(run.id for run in runs)
+                raise DefinitionRefused(
+                    f"{name} version {version} has runs whose histories need it, for example {ids}. Remove it "
+                    "once they are forgotten; `raftoral list` shows them all"
+                )
+        command = SetStanding(name, version, state, by, note, percent).encode()
+        await self._routing.propose(MANAGEMENT, command)

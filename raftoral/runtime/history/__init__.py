@@ -1,0 +1,1 @@
+"""Histories: reading, export and replay."""

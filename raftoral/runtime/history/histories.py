@@ -1,0 +1,249 @@
+"""The settled steps of runs: fetched whole, or followed as they are settled.
+
+Owns the paging of histories between nodes. The history of a generation only grows, so its pages fit
+together. The rule it keeps: what is given to a user holds no secret of a callback's token; only the
+members of a group read their events as stored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from raftoral.codec import may_be_sealed
+from raftoral.errors import ResultExpired, UnknownRun, UsageError
+from raftoral.ids import GroupId, RunId
+from raftoral.machines import runs
+from raftoral.replay.history import RunStarted, decode, without_secrets
+from raftoral.runtime.base.sealing import is_encrypted, with_events
+from raftoral.runtime.base.subscriptions import STEPS, Topic
+from raftoral.runtime.views import HistoryView
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from raftoral.kv import Reader
+    from raftoral.machines.runs import Run
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.base.subscriptions import Subscriptions
+    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.views import RunView
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
+
+PAGE_BYTES_MAX: Final = 256 * 1024
+PAGE_EVENTS_MAX: Final = 500
+
+
+class Steps(NamedTuple):
+    """Some settled steps of one generation of a run, from ``position`` on, as canonical bytes.
+
+    ``times`` say when each was settled. ``complete`` says that the run has ended with the last of
+    them.
+    """
+
+    generation: int
+    position: int
+    events: list[bytes]
+    times: list[int]
+    complete: bool
+
+
+class Beginning(NamedTuple):
+    """The first events of a run, and the run as it stood then."""
+
+    run: RunView
+    events: list[bytes]
+    times: list[int]
+
+
+class Histories:
+    """The histories as one node can show them."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        subscriptions: Subscriptions,
+        lookup: Lookup,
+        definitions: Deploying,
+    ) -> None:
+        self._routing = routing
+        self._subscriptions = subscriptions
+        self._lookup = lookup
+        self._definitions = definitions
+        routing.serve("run.history", self._serve_history)
+        routing.serve("run.steps", self._serve_steps)
+
+    # -------------------------------------------------------------- whole
+    async def history(
+        self, run_id: str, *, local: bool, generation: int | None = None
+    ) -> HistoryView:
+        """Return a run's settled steps; ``local`` reads what this very node has stored.
+
+        ``generation`` None is the newest; `ResultExpired` if that one was removed after its time.
+        """
+        view = await self._stored(run_id, local=local, generation=generation)
+        if not is_encrypted(view.events):
+            return view
+        return with_events(view, await self._routing.encryption.shown(view.events), view.events)
+
+    async def _stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
+        chosen = runs.check_known_id(run_id)
+        group = self._routing.group_of(chosen)
+        if not self._routing.is_here(group):
+            if local:
+                raise UsageError(
+                    f"this node is no member of group {group}, so it keeps no history of {run_id}"
+                )
+            return await self._history_elsewhere(group, chosen, generation)
+        if local:
+            run = runs.find(self._routing.state(group), chosen)
+            if run is None:
+                raise UnknownRun(f"this node has no copy of a run {run_id!r}")
+        else:
+            run = await self._lookup.find_latest(group, chosen)
+        state = self._routing.state(group)
+        events = [*map(without_secrets, _events(state, run, generation))]
+        started = decode(events[0])
+        assert isinstance(started, RunStarted), "a history begins with the start"
+        # The run may have moved to other code since it began.
+        code = run if generation in (None, run.generation) else started
+        return self._with_source(
+            HistoryView(
+                run.id,
+                started.name,
+                code.version,
+                code.meaning_hash,
+                self._routing.node,
+                events,
+                [*runs.times(state, chosen, generation=started.generation)],
+                sha256(b"".join(events)).hexdigest(),
+            )
+        )
+
+    def _with_source(self, view: HistoryView) -> HistoryView:
+        """Add the definition, which every node has."""
+        definition = self._definitions.known(view.name, view.version, view.meaning_hash)
+        if definition is None:
+            return view
+        return replace(view, kind=definition.kind, source=definition.source, ir=definition.ir)
+
+    async def _history_elsewhere(
+        self, group: GroupId, run_id: RunId, generation: int | None
+    ) -> HistoryView:
+        """Fetch a history page by page."""
+        events: list[bytes] = []
+        times: list[int] = []
+        while True:
+            asked: list[Value] = [run_id, len(events), generation]
+            answer = await self._routing.ask(group, "run.history", asked)
+            head, page, some, total = cast(
+                "tuple[dict[str, Any], list[bytes], list[int], int]", answer
+            )
+            events += page
+            times += some
+            if len(events) >= total or not page:
+                digest = sha256(b"".join(events)).hexdigest()
+                whole = HistoryView(**{**head, "events": events, "times": times, "sha256": digest})
+                return self._with_source(whole)
+            # The run may begin again before the next page comes.
+            generation = cast("RunStarted", decode(events[0])).generation
+
+    async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
+        view = await self._stored(run_id, local=False, generation=generation)
+        head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
+        del head["stored"]  # Nodes of older releases do not know it.
+        page = _cut(view.events[start:])
+        times = view.times[start : start + len(page)]
+        return cast("Value", [head, page, times, len(view.events)])
+
+    async def beginning(self, run_id: str, count: int) -> Beginning:
+        """Return the first ``count`` events of a run; `UsageError` if it has fewer."""
+        view = await self._lookup.show(run_id)
+        chosen, group = RunId(view.id), GroupId(view.group)
+        events: list[bytes] = []
+        times: list[int] = []
+        while len(events) < count:
+            steps = await self._steps(group, chosen, view.generation, len(events))
+            if steps.generation != view.generation:
+                return await self.beginning(run_id, count)  # It began again meanwhile.
+            if not steps.events:
+                raise UsageError(f"run {run_id} has {len(events):,} events, not {count:,}")
+            events += steps.events
+            times += steps.times
+        return Beginning(view, events[:count], times[:count])
+
+    # -------------------------------------------------------------- followed
+    async def follow(self, run_id: str, generation: int, position: int) -> AsyncGenerator[Steps]:
+        """Yield the steps of a run as they are settled, from one on, until it has ended."""
+        steps = Steps(generation, position, [], [], complete=False)
+        while not steps.complete:
+            position = steps.position + len(steps.events)
+            steps = await self.next_steps(run_id, steps.generation, position)
+            yield steps
+
+    async def next_steps(self, run_id: str, generation: int, position: int) -> Steps:
+        """Return the next steps of a run from one on, once there are any or it has ended.
+
+        ``position`` counts in ``generation``; in a later generation the steps begin at 0.
+        """
+        chosen = runs.check_known_id(run_id)
+        topic = Topic(self._routing.group_of(chosen), chosen, STEPS)
+
+        async def more() -> Steps | None:
+            steps = await self.shown(topic.group, chosen, generation, position)
+            return steps if steps.events or steps.complete else None
+
+        found = await self._subscriptions.until(topic, more)
+        assert found is not None, "there is no limit of time"
+        return found
+
+    async def shown(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
+        """Return a page of the steps that are there from one on, as users may see them."""
+        found = await self._steps(group, run_id, generation, position)
+        if any(map(may_be_sealed, found.events)):
+            found = found._replace(events=await self._routing.encryption.shown(found.events))
+        return found._replace(events=[*map(without_secrets, found.events)])
+
+    async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
+        if not self._routing.is_here(group):
+            answer = await self._routing.ask(group, "run.steps", [run_id, generation, position])
+            return Steps(*cast("Any", answer))
+        run = await self._lookup.find(group, run_id)
+        start = position if run.generation == generation else 0
+        events, times = runs.page(self._routing.state(group), run, start, PAGE_EVENTS_MAX)
+        events = _cut(events)
+        complete = not run.live and start + len(events) >= run.length
+        return Steps(run.generation, start, events, times[: len(events)], complete)
+
+    async def _serve_steps(self, run_id: str, generation: int, position: int) -> Value:
+        chosen = runs.check_known_id(run_id)
+        group = self._routing.group_of(chosen)
+        await self._lookup.find_latest(group, chosen)
+        return cast("Value", [*await self._steps(group, chosen, generation, position)])
+
+
+def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
+    """Return the events of a generation of a run; there is always one."""
+    if generation is not None and not 0 <= generation <= run.generation:
+        raise UsageError(
+            f"run {run.id} has no generation {generation}; it is at generation {run.generation}"
+        )
+    events = runs.history(state, run.id, generation=generation)
+    if not events:
+        raise ResultExpired(
+            f"the history of generation {generation} of run {run.id} was removed after its time; the "
+            f"oldest that is there is that of generation {runs.oldest_generation(state, run)}"
+        )
+    return events
+
+
+def _cut(events: list[bytes]) -> list[bytes]:
+    """Return as many events as one message takes, at least one if there is any."""
+    size = 0
+    for count, data in enumerate(events):
+        size += len(data)
+        if count and size > PAGE_BYTES_MAX:
+            return events[:count]
+    return events

@@ -1,0 +1,112 @@
+"""Gives the histories of ended runs to the application's interceptors.
+
+The owner does it. What it gave may still be in a buffer when it dies, so the other members remember the runs of the
+last minute, and one of them does it again if they lose that owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.machines import execution
+from raftoral.replay.history import ContinuedAsNew, RunEnded, is_kind
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.registry.interceptors import Interceptor
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.history.histories import Histories
+
+log = logging.getLogger("raftoral.interceptors")
+
+REMEMBERED_S: Final = 60.0
+DUE_MAX: Final = 100_000
+
+
+class _Ended(NamedTuple):
+    at: float
+    group: GroupId
+    owner: NodeId
+    run_id: str
+    generation: int
+
+
+class Reporting:
+    """All methods belong to the node's loop."""
+
+    def __init__(
+        self, routing: Routing, histories: Histories, plugins: Sequence[Interceptor]
+    ) -> None:
+        self._routing, self._histories, self._plugins = routing, histories, plugins
+        self._loop = asyncio.get_running_loop()
+        self._of_others: deque[_Ended] = deque()
+        self._due: deque[_Ended] = deque()
+        self._task: asyncio.Task[None] | None = None
+
+    def applied(self, group: GroupId, events: Sequence[execution.Event]) -> None:
+        """Take what a group has just applied."""
+        for event in events if self._plugins else ():
+            match event:
+                case execution.Settled(run, _, [*_, last]) if is_kind(last, RunEnded) or is_kind(
+                    last, ContinuedAsNew
+                ):
+                    self._take(_Ended(self._loop.time(), group, run.owner, run.id, run.generation))
+                case _:
+                    pass
+
+    def peer_lost(self, node: NodeId) -> None:
+        """Repeat what a lost owner may not have finished."""
+        known, self._of_others = self._of_others, deque()
+        for each in known:
+            self._take(each, lost=node)
+
+    def _take(self, ended: _Ended, lost: NodeId | None = None) -> None:
+        me, since = self._routing.node, self._loop.time() - REMEMBERED_S
+        if ended.at < since or not self._routing.is_here(ended.group):
+            return
+        here = {me, *self._routing.peers()} & {*self._routing.members(ended.group)} - {lost}
+        if (ended.owner if ended.owner in here else min(here)) == me:
+            if len(self._due) == DUE_MAX:
+                self._drop("are too slow")
+            self._due.append(ended)
+            if self._task is None or self._task.done():
+                self._task = self._loop.create_task(self._report())
+        else:
+            while self._of_others and self._of_others[0].at < since:
+                self._of_others.popleft()
+            self._of_others.append(ended)
+
+    def _drop(self, why: str) -> None:
+        if self._due:
+            log.warning(
+                "the interceptors %s: %d ended runs are not given to them here", why, len(self._due)
+            )
+            self._due.clear()
+
+    async def _report(self) -> None:
+        while self._due:
+            ended = self._due.popleft()
+            for each in self._plugins:
+                try:
+                    history = await self._histories.history(
+                        ended.run_id, local=True, generation=ended.generation
+                    )
+                    await asyncio.to_thread(each.ended, history)
+                except Exception:
+                    log.exception(
+                        "%s.ended fails", type(each).__name__, extra={"run": ended.run_id}
+                    )
+
+    async def rest(self) -> None:
+        """Finish what is due, within two seconds, and stop."""
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=2)
+            self._task.cancel()
+            self._drop("did not finish before the node stopped")
+        self._plugins = ()
+        self._of_others.clear()

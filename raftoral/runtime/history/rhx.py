@@ -1,0 +1,76 @@
+"""`.rhx`: one exported history in a file, to be opened by the debugger elsewhere.
+
+One record: the word ``rhx``, the format's number, then the fields of a `HistoryView` in their
+order. A later release may add fields at the end, each with a default; a file without them is still
+read. The digest is checked on reading, which detects a damaged file. Tokens of
+callbacks stand in it without their secrets (`history.without_secrets`), in each place alike; so the code
+repeats the history, unless it cuts or hashes a token itself.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import fields
+from typing import TYPE_CHECKING, Final, cast
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.convert import from_plain
+from raftoral.errors import CorruptionError, InvalidInput
+from raftoral.runtime.base.sealing import with_events
+from raftoral.runtime.views import HistoryView
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.registry.definition import Definition
+
+FORMAT: Final = 1
+NAMES: Final = tuple(field.name for field in fields(HistoryView) if field.name != "stored")
+FIELDS_MIN: Final = 11
+"""How many fields format 1 began with; files from before the first release have fewer."""
+
+
+def exported(
+    run_id: str, code: Definition, events: Sequence[bytes], times: Sequence[int]
+) -> HistoryView:
+    """Return a history that was made without a cluster, with its code."""
+    head = run_id, code.name, code.version, code.meaning_hash, 1
+    digest = hashlib.sha256(b"".join(events)).hexdigest()
+    return HistoryView(*head, [*events], [*times], digest, code.kind, code.source, code.ir)
+
+
+def write_rhx(view: HistoryView) -> bytes:
+    """Return the bytes of an export. That of an encrypted run is encrypted."""
+    if view.stored:
+        view = with_events(view, view.stored, [])
+    return pack_record(["rhx", FORMAT, *(getattr(view, name) for name in NAMES)])
+
+
+def read_rhx(data: bytes) -> HistoryView:
+    """Return the history of an export; `CorruptionError` for anything else."""
+    try:
+        record = unpack_record(data) if b"rhx" in data[:8] else []
+    except CorruptionError:
+        raise CorruptionError("the export is cut off or damaged; export the run again") from None
+    match record:
+        case ["rhx", int(number), *_] if number != FORMAT:
+            raise CorruptionError(f"the export has format {number}; this version reads {FORMAT}")
+        case ["rhx", _, *values] if len(values) < FIELDS_MIN:
+            raise CorruptionError(
+                "the export was written before Raftoral's first release, whose format is not read "
+                "any more; export the run again"
+            )
+        case ["rhx", _, *values] if len(values) <= len(NAMES):
+            return _checked(values)
+        case _:
+            raise CorruptionError("this is not an exported history (.rhx)")
+
+
+def _checked(values: list[object]) -> HistoryView:
+    try:
+        view = cast("HistoryView", from_plain(dict(zip(NAMES, values, strict=False)), HistoryView))
+    except InvalidInput as error:
+        raise CorruptionError(f"the export is damaged: {error}") from None
+    if hashlib.sha256(b"".join(view.events)).hexdigest() != view.sha256:
+        raise CorruptionError("the export is damaged: its events do not match its digest")
+    return view

@@ -1,0 +1,138 @@
+"""Compares the states of a group's members, so that a difference is an alarm and not a riddle.
+
+Every five minutes the leader of a group holds new proposals back for a moment. Members that have applied all
+by then keep their state at that entry, make a digest of it without haste, and the leader compares. The rule it
+keeps: no member waits for one that lags; that one is compared another time.
+
+Members can differ if a disk gave back other bytes than it was given, if one was set back, or if two releases
+apply a command differently. Nothing is mended here, since a program cannot know who is right.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, cast
+
+from raftoral.errors import RaftoralError
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.values import Value
+
+log = logging.getLogger("raftoral.state")
+
+EVERY_S: Final = 300.0
+FIRST_S: Final = 30.0
+"""How soon a new leader compares."""
+
+HOLD_S: Final = 0.1
+DIGEST_S: Final = 600.0
+"""How long a member may take for the digest of a large state."""
+
+
+class Comparing:
+    """The comparisons of the groups that this node leads, and what is known of all its groups."""
+
+    def __init__(self, routing: Routing, host: Host) -> None:
+        self.differences: dict[GroupId, str] = {}
+        """What differs in which group, in words."""
+        self._routing = routing
+        self._host = host
+        self._due: dict[GroupId, float] = {}
+        self._busy: asyncio.Task[None] | None = None
+        routing.serve("state.compared", self._compared)
+
+    def tick(self) -> None:
+        """Begin the next comparison that is due; one at a time."""
+        loop = asyncio.get_running_loop()
+        for group, member in self._host.groups.items():
+            if not member.reigns:
+                self._due.pop(group, None)
+            elif loop.time() >= self._due.setdefault(group, loop.time() + FIRST_S) and (
+                self._busy is None or self._busy.done()
+            ):
+                self._due[group] = loop.time() + EVERY_S
+                self._busy = loop.create_task(self._compare_quietly(group))
+
+    def close(self) -> None:
+        """Stop what is under way."""
+        if self._busy is not None:
+            self._busy.cancel()
+
+    async def compare(self, group: GroupId) -> int:
+        """Compare the members of a group that this node leads, and tell them what came of it.
+
+        Returns how many of them were there in time. Raises `Unavailable` if one is lost meanwhile.
+        """
+        call, node = self._routing.call, self._routing.node
+        member = self._host.groups[group]
+        index, term = member.hold(HOLD_S)
+        others = [each for each in member.raw.conf.members() if self._routing.is_connected(each)]
+        taking = {
+            each: asyncio.ensure_future(call(each, "backup.take", [group, index, term]))
+            for each in (node, *others)
+        }
+        try:
+            await asyncio.wait(taking.values(), timeout=HOLD_S)
+        except asyncio.CancelledError:
+            for task in taking.values():
+                task.cancel()
+            raise
+        member.hold(0)
+        self._host.schedule()
+        names = {}
+        for each, task in taking.items():
+            if not task.done():
+                task.cancel()
+            elif task.exception() is None:
+                names[each] = task.result()
+        digests = await asyncio.gather(
+            *(call(each, "backup.digest", [name], extra_s=DIGEST_S) for each, name in names.items())
+        )
+        found = dict(zip(names, cast("list[bytes]", digests), strict=True))
+        difference = _difference(found, index) if len(found) > 1 else ""
+        if difference or (group in self.differences and len(found) == len(taking)):
+            for each in (node, *others):
+                await call(each, "state.compared", [group, difference])
+        return len(found)
+
+    async def _compare_quietly(self, group: GroupId) -> None:
+        try:
+            await self.compare(group)
+        except RaftoralError as error:
+            log.debug("the states of group %d are not compared now: %s", group, error)
+
+    async def _compared(self, group: GroupId, difference: str) -> Value:
+        if difference:
+            log.error("group %d: %s", group, difference)
+            self.differences[group] = difference
+        else:
+            self.differences.pop(group, None)
+        return None
+
+
+def _difference(found: dict[NodeId, bytes], index: int) -> str:
+    """Return what to say of digests; nothing if they are equal."""
+    sides: dict[bytes, list[NodeId]] = {}
+    for node, digest in found.items():
+        sides.setdefault(digest, []).append(node)
+    if len(sides) == 1:
+        return ""
+    most = max(sides.values(), key=len)
+    others = sorted(node for nodes in sides.values() if nodes is not most for node in nodes)
+    if 2 * len(most) <= len(found):
+        return (
+            f"nodes {_names(sorted(found))} have different states at entry {index}, and no majority agrees. "
+            "Stop them, keep their data folders, and compare `raftoral recover --data` with a backup"
+        )
+    return (
+        f"the state of node {_names(others)} at entry {index} differs from that of {_names(sorted(most))}. "
+        f"Remove it with `raftoral nodes remove {others[0]}`, and let it join with an empty data folder"
+    )
+
+
+def _names(nodes: list[NodeId]) -> str:
+    return ", ".join(map(str, nodes))

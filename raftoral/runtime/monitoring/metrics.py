@@ -1,0 +1,146 @@
+"""The metrics of one node in the text format of Prometheus. The only module that imports prometheus-client.
+
+Each fact comes from one node: runs from the leader of their group, queues from that of group 0, and steps from the
+owner. So the sum over all nodes is that of the cluster. Without a majority, a node still gives what it knows itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, Final
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.registry import Collector
+
+from raftoral.errors import RaftoralError
+from raftoral.ids import MANAGEMENT
+from raftoral.runtime.execution.tally import BOUNDS
+from raftoral.runtime.monitoring.state import warnings_now
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from prometheus_client.core import Metric
+
+    from raftoral.runtime.engine import Engine
+    from raftoral.runtime.execution.tally import Times
+
+ASK_S: Final = 2.0
+
+
+async def metrics_of(engine: Engine) -> str:
+    """Return the page."""
+    registry = CollectorRegistry()
+    ProcessCollector(registry=registry)
+    registry.register(_Collected([*_own(engine), *await _of_cluster(engine)]))
+    return generate_latest(registry).decode()
+
+
+class _Collected(Collector):
+    def __init__(self, metrics: list[Metric]) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> list[Metric]:
+        return self._metrics
+
+
+def _own(engine: Engine) -> Iterator[Metric]:
+    tally, groups, room = (
+        engine.tally,
+        [each.view() for each in engine.host.groups.values()],
+        engine.condition().room,
+    )
+    running = Counter(
+        a.effect.call.activity for each in engine.executors.values() for a in each.under_way()
+    )
+    lag = max((each.last - match for each in groups for match in each.match.values()), default=0)
+    warnings = Counter((each.code, each.severity) for each in warnings_now(engine))
+    yield _metric("runs_started_total workflow", "Runs that began.", tally.started)
+    yield _metric("runs_ended_total workflow status", "Runs that ended.", tally.ended)
+    yield _metric("runs_taken_over_total", "Runs that came from another owner.", tally.taken_over)
+    yield _metric(
+        "steps_total workflow", "Activities whose result or last failure is settled.", tally.steps
+    )
+    yield _metric("attempts_running activity", "Attempts under way.", running)
+    yield _metric("attempt_failures_total activity error", "Attempts that failed.", tally.failures)
+    yield _times("attempt_seconds activity", "How long attempts took.", tally.attempts)
+    yield _times(
+        "commit_seconds", "From an owner's proposal until it is applied here.", {"": tally.commits}
+    )
+    yield _metric("ready", "1 if this node can serve requests.", not engine.waiting)
+    yield _metric(
+        "peers", "Nodes that this one is connected to.", len(engine.transport.connected())
+    )
+    yield _metric(
+        "groups_led", "Groups that this node leads.", sum(each.is_leader for each in groups)
+    )
+    yield _metric(
+        "groups_without_leader",
+        "Its groups without a leader.",
+        sum(not each.leader for each in groups),
+    )
+    yield _metric("elections_won_total", "Times that it became a leader.", tally.elections)
+    yield _metric("follower_lag_entries", "What its slowest follower lacks.", lag)
+    yield _metric(
+        "slow_syncs_total", "Syncs longer than half an election timeout.", engine.host.slow_syncs
+    )
+    yield _metric("disk_free_bytes", "Free room on the disk of its data.", room.free)
+    yield _metric("disk_size_bytes", "The size of that disk.", room.size)
+    yield _metric("warnings code severity", "What raftoral doctor explains.", warnings)
+
+
+async def _of_cluster(engine: Engine) -> list[Metric]:
+    services, led = (
+        engine.services,
+        [gid for gid, each in engine.host.groups.items() if each.reigns],
+    )
+    found: list[Metric] = []
+    try:
+        async with asyncio.timeout(ASK_S):
+            rows = await services.counts.of_groups([gid for gid in led if gid != MANAGEMENT])
+            stored: Counter[tuple[str, str]] = Counter()
+            for status, workflow, _, number in rows:
+                stored[status, workflow] += number
+            found.append(_metric("runs status workflow", "Stored runs.", stored))
+            queues = await services.queues.all() if MANAGEMENT in led else []
+    except (RaftoralError, TimeoutError):
+        is_complete = False
+    else:
+        is_complete = True
+        found.append(
+            _metric("queue_running queue", "Permits in use.", {q.name: q.running for q in queues})
+        )
+        found.append(
+            _metric(
+                "queue_waiting queue",
+                "Calls and runs that wait.",
+                {q.name: q.waiting for q in queues},
+            )
+        )
+    return [
+        *found,
+        _metric("scrape_complete", "0 if runs or queues could not be counted.", is_complete),
+    ]
+
+
+def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
+    """``head`` is the name, and then the labels."""
+    name, *labels = f"raftoral_{head}".split()
+    family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
+        name, text, labels=labels
+    )
+    for key, value in [((), values)] if isinstance(values, int) else values.items():
+        family.add_metric([key] if isinstance(key, str) else key, value)
+    return family
+
+
+def _times(head: str, text: str, values: Mapping[str, Times]) -> Metric:
+    name, *labels = f"raftoral_{head}".split()
+    family = HistogramMetricFamily(name, text, labels=labels)
+    for key, times in values.items():
+        buckets = [*zip([*map(str, BOUNDS), "+Inf"], accumulate(times.counts), strict=True)]
+        family.add_metric([key] * len(labels), buckets, times.sum)
+    return family

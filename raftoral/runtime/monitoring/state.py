@@ -1,0 +1,278 @@
+"""What a node can say of the cluster from where it stands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from dataclasses import astuple, fields, replace
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from raftoral.errors import RaftoralError
+from raftoral.formats import NEEDS
+from raftoral.ids import MANAGEMENT, GroupId, NodeId
+from raftoral.machines import management, planner, runs
+from raftoral.machines.commands import MoveMember
+from raftoral.registry import catalog
+from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.cluster.conditions import Condition
+from raftoral.runtime.cluster.members import HEARD_WITHIN_S
+from raftoral.runtime.monitoring.health import Seen, warnings_of
+from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from raftoral.groups.host import Host
+    from raftoral.kv import Reader
+    from raftoral.runtime.engine import Engine
+    from raftoral.values import Value
+
+AFAR_S: Final = 2.0
+"""How long other nodes are asked for their groups; what they do not say is seen from afar."""
+
+_NOTHING: Final[Mapping[NodeId, list[str]]] = {}
+
+
+class Groups(NamedTuple):
+    """All groups, and how many live runs each node owns in those that a member tells of."""
+
+    views: list[GroupView]
+    owned: Counter[NodeId]
+
+
+async def groups_of_all(engine: Engine) -> Groups:
+    """Return the groups that are here, and of the others what their members say."""
+    routing = engine.services.routing
+    here = groups_here(engine)
+    views, owned = {GroupId(each.id): each for each in here.views}, here.owned
+
+    async def ask(node: NodeId, groups: list[GroupId]) -> Value:
+        return await routing.call(node, "group.show", [to_wire(groups)])
+
+    far = [each for each, view in views.items() if not view.member]
+    # While nodes are lost, the rest of the picture matters most.
+    with suppress(RaftoralError, TimeoutError):
+        async with asyncio.timeout(AFAR_S):
+            found = await routing.ask_nodes(ask, filter(routing.reachable_members, far))
+            for told, owners in chain.from_iterable(cast("list[Any]", found)):
+                view = GroupView(*told[: len(fields(GroupView))])  # A newer release may say more.
+                views[GroupId(view.id)] = replace(view, member=False)
+                owned.update(dict(owners))
+    return Groups([*views.values()], owned)
+
+
+async def serve_groups(engine: Engine, groups: int | list[int]) -> Value:
+    """Tell another node of some groups that are here."""
+    asked, meant = from_wire(groups), _meant(engine)
+    engine.services.routing.check_here(asked)
+    told: list[Value] = []
+    for group in asked:
+        owners: list[Value] = [
+            [node, count] for node, count in engine.executors[group].owners().items()
+        ]
+        told.append([[*astuple(_group_view(engine, group, meant[group]))], owners])
+    return told
+
+
+async def serve_lag(engine: Engine) -> Value:
+    """Return group, member and how many committed entries it lacks, for the groups that this node leads."""
+    led = [each.view() for each in engine.host.groups.values() if each.raw.is_leader]
+    return [
+        [view.group, node, max(0, view.commit - match)]
+        for view in led
+        for node, match in view.match.items()
+    ]
+
+
+def groups_here(engine: Engine) -> Groups:
+    """Return all groups as this node sees them; it takes a look at every live run here."""
+    owned = sum((each.owners() for each in engine.executors.values()), Counter[NodeId]())
+    return Groups(_views_here(engine), owned)
+
+
+def _views_here(engine: Engine) -> list[GroupView]:
+    return [_group_view(engine, *each) for each in sorted(_meant(engine).items())]
+
+
+def node_views(
+    engine: Engine, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NOTHING
+) -> list[NodeView]:
+    """Return every node of the cluster; ``owned`` is how many runs each of them owns.
+
+    ``gaps`` says which Python workflows they have no code for, or other code.
+    """
+    host = engine.host
+    conditions = engine.services.conditions.known
+    reader = host.groups[MANAGEMENT].state
+    groups = _members_of_groups(reader)
+    leaving = management.leaving(reader)
+    connected = set(engine.transport.connected())
+    voters = set(host.groups[MANAGEMENT].raw.status().conf.voters)
+    leader = host.groups[MANAGEMENT].leader
+    offsets = host.clock_offsets()
+    known = engine.services.releases.known
+    views = []
+    for node in management.nodes(reader):
+        role = "voter" if node.id in voters else "learner"
+        machine = conditions.get(node.id, Condition())
+        views.append(
+            NodeView(
+                id=node.id,
+                name=node.name,
+                address=node.address,
+                http=node.http,
+                alive=node.id == engine.node or node.id in connected,
+                this=node.id == engine.node,
+                role="leader" if node.id == leader else role,
+                groups=[group for group, members in groups.items() if node.id in members],
+                owned_runs=owned[node.id],
+                clock_offset_ms=offsets.get(node.id, 0),
+                leaving=node.id in leaving,
+                zone=node.zone,
+                release=known[node.id].name if node.id in known else "",
+                wrong_clock_ms=wrong_clock_ms(host, node.id),
+                disk_free=machine.room.free,
+                disk_size=machine.room.size,
+                certificate_until=machine.certificate_until,
+                authority_until=machine.authority_until,
+                in_memory=node.in_memory,
+                stopped=engine.services.conditions.has_stopped(node.id),
+                gaps=gaps.get(node.id, []),
+            )
+        )
+    return views
+
+
+def _members_of_groups(reader: Reader) -> dict[GroupId, set[NodeId]]:
+    """Return the members of each execution group: as it reported them, or as intended."""
+    found = {}
+    for group, meant in management.groups(reader).items():
+        told = management.placed(reader, group)
+        found[group] = {*meant, *(told[1] if told is not None else ())}
+    return found
+
+
+def _meant(engine: Engine) -> dict[GroupId, list[NodeId]]:
+    reader = engine.host.groups[MANAGEMENT].state
+    return {MANAGEMENT: management.management_voters(reader), **management.groups(reader)}
+
+
+def _group_view(engine: Engine, group: GroupId, meant: list[NodeId]) -> GroupView:
+    host = engine.host
+    if group not in host.groups:
+        return GroupView(group, [*meant], [], 0, 0, 0, 0, member=False, meant=sorted(meant))
+    status = host.groups[group].raw.status()
+    return GroupView(
+        id=group,
+        members=sorted(status.conf.voters),
+        learners=sorted(status.conf.learners),
+        leader=status.leader,
+        term=status.term,
+        commit=status.commit,
+        applied=status.applied,
+        member=True,
+        live_runs=0 if group == MANAGEMENT else engine.executors[group].count(),
+        meant=sorted(meant),
+        parked_runs=0 if group == MANAGEMENT else _count(runs.parked_ids(host.groups[group].state)),
+        difference=engine.services.comparing.differences.get(group, ""),
+    )
+
+
+def _count(found: Iterable[object]) -> int:
+    return sum(1 for _ in found)
+
+
+def wrong_clock_ms(host: Host, node: NodeId) -> int:
+    """Return by how much a node's clock is ahead of the median, if it may not lead for that; else 0."""
+    if host.can_lead(node):
+        return 0
+    return host.peer_clocks.off_by(None if node == host.node else node)
+
+
+def waiting_for(engine: Engine) -> str:
+    """Return what keeps this node from serving requests, with the nodes that it needs; else nothing."""
+    host = engine.host
+    known = {each.id: each for each in management.nodes(host.groups[MANAGEMENT].state)}
+    for group, here in host.groups.items():
+        if here.leader:
+            continue
+        missing = [
+            f"node {node} ({known[node].name}, last at {known[node].address})"
+            if node in known
+            else f"node {node}"
+            for node in host.missing(group, engine.config.election_timeout_s)
+        ]
+        if missing:
+            return (
+                f"group {group} has no majority until more nodes run; missing: {', '.join(missing)}. "
+                "If they run at other addresses now, start this node with those in --join"
+            )
+        return f"no leader is known for group {group}"
+    return "" if engine.is_settled else engine.asking
+
+
+def _plan(engine: Engine, reader: Reader) -> str:
+    """Return what the planner would do next, given what this node knows."""
+    if management.cluster_format(reader) < NEEDS[MoveMember.tag]:
+        return "nothing moves before the end of the upgrade; see `raftoral upgrade`"
+    stay = management.staying(reader)
+    host, me = engine.host, engine.node
+    heard = [each for each in stay if each == me or host.heard(each) < HEARD_WITHIN_S]
+    plan = planner.next_move(reader, heard)
+    if (move := plan.move) is None:
+        return plan.why
+    return f"group {move.group} moves from node {move.out} to node {move.into}: {plan.why}"
+
+
+def _seen(engine: Engine, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NOTHING) -> Seen:
+    nodes, upgrade = node_views(engine, groups.owned, gaps), engine.services.releases.pending()
+    return Seen(nodes, groups.views, engine.wall(), waiting_for(engine), upgrade)
+
+
+def warnings_now(engine: Engine) -> list[WarningView]:
+    """Return what is wrong with the cluster, or soon will be, as this node sees it; cheap to ask."""
+    return warnings_of(_seen(engine, Groups(_views_here(engine), Counter())))
+
+
+def _here_only(engine: Engine) -> list[WarningView]:
+    """Return what only this node knows: from its start, and of runs that it cannot go on with."""
+    stuck = [
+        WarningView("run_stuck", "warning", f"run {run} stops on this node: {live.core.stuck}")
+        for executor in engine.executors.values()
+        for run, live in executor.live.items()
+        if live.core.stuck
+    ]
+    return [*engine.warnings, *stuck[:10]]
+
+
+async def cluster_view(engine: Engine) -> ClusterView:
+    """Return the cluster as a whole."""
+    reader = engine.host.groups[MANAGEMENT].state
+    groups, gaps, lags = await asyncio.gather(
+        groups_of_all(engine),
+        engine.services.versions.gaps(),
+        engine.services.routing.ask_all("group.lag", partial(serve_lag, engine), []),
+    )
+    behind = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
+    for view in groups.views:
+        places = [(view.id, node) for node in (*view.members, *view.learners)]
+        if all(each in behind for each in places):
+            view.behind.extend(behind[each] for each in places)
+    seen = _seen(engine, groups, gaps)
+    return ClusterView(
+        cluster=engine.cluster,
+        node=engine.node,
+        name=engine.transport.local.name,
+        data=engine.config.data or "",
+        groups=seen.groups,
+        nodes=seen.nodes,
+        definitions=_count(catalog.all_definitions(reader)),
+        warnings=[*warnings_of(seen), *_here_only(engine)],
+        waiting=seen.waiting,
+        plan=_plan(engine, reader),
+        format=management.cluster_format(reader),
+        upgrade=seen.upgrade,
+    )

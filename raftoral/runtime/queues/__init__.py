@@ -1,0 +1,1 @@
+"""Queues: their limits, and the permits of calls and runs."""

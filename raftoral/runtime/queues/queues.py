@@ -1,0 +1,72 @@
+"""The queues of the cluster, on any node: shown, and given other limits."""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+from itertools import chain
+from typing import TYPE_CHECKING, Any, cast
+
+from raftoral.machines import queues
+from raftoral.machines.commands import PutQueue
+from raftoral.replay.effects.queues import NO_LIMIT, Limits
+from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.views import QueueView
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.replay.effects import Queue
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.values import Value
+
+
+class Queues:
+    """The queues as one node can show and change them."""
+
+    def __init__(self, routing: Routing, unique: Callable[[], str]) -> None:
+        self._routing = routing
+        self._unique = unique
+        routing.serve("queue.list", self._serve_list)
+
+    async def all(self) -> list[QueueView]:
+        """Return the queues of all groups, by name."""
+        found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
+        return sorted(chain.from_iterable(found), key=lambda view: view.name)
+
+    async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[QueueView]:
+        if node == self._routing.node:
+            self._routing.check_here(groups)
+            return [_view(each) for group in groups for each in self._in(group)]
+        told = await self._routing.call(node, "queue.list", [to_wire(groups)])
+        return [QueueView(*each) for each in cast("list[Any]", told)]
+
+    def _in(self, group: GroupId) -> list[queues.Queue]:
+        return [*queues.queues(self._routing.state(group))]
+
+    async def _serve_list(self, groups: int | list[int]) -> Value:
+        views = await self._of_node(self._routing.node, from_wire(groups))
+        return [[*astuple(view)] for view in views]
+
+    async def set(self, queue: Queue, request: str | None = None) -> None:
+        """Give a queue these limits; the same ``request`` does so once."""
+        command = PutQueue(queue.name, *queue.limits, request=request or self._unique())
+        await self._routing.propose(self._routing.group_of(queue.name), command.encode())
+
+
+def _view(queue: queues.Queue) -> QueueView:
+    limits = queue.limits or Limits(concurrency=0)
+    concurrency, rate, per_key = (
+        None if each == NO_LIMIT else each
+        for each in (limits.concurrency, limits.rate, limits.per_key)
+    )
+    return QueueView(
+        queue.name,
+        concurrency,
+        rate,
+        limits.per,
+        per_key,
+        queue.held,
+        queue.waiting,
+        queue.limits is not None,
+    )

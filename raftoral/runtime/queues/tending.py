@@ -1,0 +1,109 @@
+"""Looks after the queues of the groups that this node leads.
+
+Owns when something new was last heard of each session, and no more: what sessions hold stands in the
+group's state. It ends those that are silent for too long, has time looked at where a rate holds calls up,
+and brings nodes that are no members of the group the news of their permits. A message that is lost costs
+a moment, because each session asks every two seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from raftoral.errors import RaftoralError
+from raftoral.machines import execution, queues
+from raftoral.machines.commands import TendQueues
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable
+
+    from raftoral.ids import GroupId, Millis
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.queues.permits import Permits
+
+log = logging.getLogger("raftoral.queues")
+
+
+class Tending:
+    """The queues of the groups that this node leads; all methods belong to the node's loop."""
+
+    def __init__(
+        self, routing: Routing, permits: Permits, now: Callable[[GroupId], Millis]
+    ) -> None:
+        """``now`` returns the clock of a group."""
+        self._routing = routing
+        self._permits = permits
+        self._now = now
+        self._led: dict[GroupId, dict[str, tuple[int, float]] | None] = {}
+        """The last turn of each session, and when it was first seen; None: no queue is in use."""
+        self._tending: dict[GroupId, asyncio.Task[None]] = {}
+        self._telling: set[asyncio.Task[None]] = set()
+
+    def leads(self, group: GroupId, leads: bool) -> None:
+        """Begin or stop to look after the queues of a group."""
+        if leads:
+            self._led[group] = {}
+        else:
+            self._led.pop(group, None)
+
+    def applied(self, group: GroupId, events: Iterable[execution.Event]) -> None:
+        """Take what a group has just applied."""
+        for event in events:
+            if isinstance(event, execution.Permitted):
+                self._permits.permitted(group, event.session, event.number)
+                if group in self._led:
+                    self._tell(group, event)
+            elif isinstance(event, execution.QueuesUsed) and self._led.get(group, 0) is None:
+                self._led[group] = {}
+
+    def _tell(self, group: GroupId, event: execution.Permitted) -> None:
+        """Bring the news to a node that does not apply the entries of the group itself."""
+        session = queues.session(self._routing.state(group), event.session)
+        if session is not None and session.node not in self._routing.members(group):
+            call = self._routing.call(
+                session.node, "queues.permitted", [group, event.session, event.number]
+            )
+            task = asyncio.get_running_loop().create_task(_quietly(call))
+            self._telling.add(task)
+            task.add_done_callback(self._telling.discard)
+
+    def tick(self) -> None:
+        """Look at all queues that are in use."""
+        for group, seen in self._led.items():
+            if seen is not None and group not in self._tending:
+                self._look(group, seen)
+
+    def _look(self, group: GroupId, seen: dict[str, tuple[int, float]]) -> None:
+        state, loop = self._routing.state(group), asyncio.get_running_loop()
+        turns = {each.name: each.turn for each in queues.sessions(state)}
+        silent = []
+        for name, turn in turns.items():
+            if name not in seen or seen[name][0] != turn:
+                seen[name] = turn, loop.time()
+            elif loop.time() - seen[name][1] > queues.LAPSED_S:
+                silent.append(name)
+        for name in seen.keys() - turns.keys():
+            del seen[name]
+        if silent or queues.may_grant(state, self._now(group)):
+            command = TendQueues(silent, [turns[name] for name in silent]).encode()
+            task = loop.create_task(_quietly(self._routing.propose(group, command)))
+            self._tending[group] = task
+            task.add_done_callback(lambda _: self._tending.pop(group, None))
+        elif not turns:
+            self._led[group] = None
+
+    def close(self) -> None:
+        """Stop."""
+        for task in [*self._tending.values(), *self._telling]:
+            task.cancel()
+        self._led.clear()
+
+
+async def _quietly(work: Coroutine[object, object, object]) -> None:
+    """Do something that is done again if it does not come through."""
+    try:
+        await work
+    except RaftoralError as error:
+        log.debug("%s", error)

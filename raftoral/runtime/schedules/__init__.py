@@ -1,0 +1,1 @@
+"""Schedules: calendars, their operations, and firing."""

@@ -1,0 +1,324 @@
+"""Schedules, on any node: stored, shown, changed; and their times, worked out from the calendar.
+
+Owns the requests. The node that gets a request works out the next time, once, and sends it to the
+schedule's group; what the group has recorded holds (`raftoral.machines.schedules`). The leader of
+the group fires schedules: `raftoral.runtime.schedules.firing`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from heapq import merge
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftoral.codec import pack, unpack
+from raftoral.convert import to_plain
+from raftoral.errors import (
+    CodecFailed,
+    InvalidInput,
+    LimitExceeded,
+    ScheduleConflict,
+    Unavailable,
+    UnknownSchedule,
+    UsageError,
+)
+from raftoral.formats import OLDEST
+from raftoral.ids import Index, Millis
+from raftoral.machines import management, runs, schedules
+from raftoral.machines.commands import (
+    Backfill,
+    DropSchedule,
+    PauseSchedule,
+    PutSchedule,
+    ResumeSchedule,
+)
+from raftoral.machines.schedules import Spec
+from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.base.sealing import hidden
+from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.views import RecentView, ScheduleView, SpecView
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.ids import GroupId, NodeId, RunId
+    from raftoral.machines.command import Command
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
+
+PAGE_MAX: Final = 100
+"""How many schedules travel in one message."""
+
+RECENT: Final = 7
+
+TRIES_MAX: Final = 5
+"""How often a change is tried on a schedule that others change too."""
+
+
+class Schedules:
+    """The schedules as one node can show and change them."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        starts: Starts,
+        lookup: Lookup,
+        now: Callable[[], Millis],
+        unique: Callable[[], str],
+    ) -> None:
+        """``now`` is the cluster's clock, as well as this node knows it; ``unique`` makes ids."""
+        self._routing = routing
+        self._starts = starts
+        self._lookup = lookup
+        self._now = now
+        self._unique = unique
+        routing.serve("schedule.show", self._serve_show)
+        routing.serve("schedule.runs", self._serve_recent)
+        routing.serve("schedule.list", self._serve_list)
+
+    # -------------------------------------------------------------- looking
+    async def show(self, schedule: str) -> ScheduleView:
+        """Return a schedule as it stands; `UnknownSchedule` if there is none."""
+        group = self._routing.group_of(runs.check_run_id(schedule))
+        if not self._routing.is_here(group):
+            return _view_of(await self._routing.ask(group, "schedule.show", [schedule]))
+        await self._routing.barrier(group)
+        known = schedules.find(self._routing.state(group), schedule)
+        if known is None:
+            raise UnknownSchedule(f"there is no schedule {schedule!r:.200}")
+        return await self._opened(_view(known))
+
+    async def _opened(self, view: ScheduleView) -> ScheduleView:
+        try:
+            given = await self._routing.encryption.open(view.spec.input)
+        except CodecFailed:
+            given = hidden(view.spec.input)
+        return replace(view, spec=replace(view.spec, input=given))
+
+    async def _serve_show(self, schedule: str) -> Value:
+        return (await self.show(schedule)).plain()
+
+    async def all(self) -> list[ScheduleView]:
+        """Return the schedules of all groups, by id."""
+        found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
+        views = [await self._opened(view) for view in chain.from_iterable(found)]
+        views.sort(key=lambda view: view.id)
+        if management.cluster_format(self._routing.topology) == OLDEST:
+            return views
+        return [replace(view, recent=await self._recent(view.id)) for view in views]
+
+    async def _recent(self, schedule: str) -> list[RecentView]:
+        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+            if node == self._routing.node:
+                return await self._serve_recent(groups, schedule)
+            return await self._routing.call(node, "schedule.runs", [[*groups], schedule])
+
+        found = await self._routing.ask_nodes(ask, self._routing.groups())
+        return [RecentView(*each) for each in sorted(chain.from_iterable(found))[-RECENT:]]
+
+    async def _serve_recent(self, groups: list[GroupId], schedule: str) -> Value:
+        """The id of a schedule's run ends with its time, so the last ids are the newest runs."""
+        self._routing.check_here(groups)
+        state = self._routing.state
+        ids = merge(*(runs.last_ids(state(each), f"{schedule}@") for each in groups), reverse=True)
+        found = (
+            runs.find(state(self._routing.group_of(each)), each) for each in islice(ids, RECENT)
+        )
+        return [[run.id, run.status] for run in found if run is not None]
+
+    async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
+        if node == self._routing.node:
+            return list(map(_view, self._by_id(groups, "")))
+        found: list[ScheduleView] = []
+        while True:
+            asked: list[Value] = [to_wire(groups), found[-1].id if found else ""]
+            page = cast("list[Value]", await self._routing.call(node, "schedule.list", asked))
+            found += map(_view_of, page)
+            if len(page) < PAGE_MAX:
+                return found
+
+    def _by_id(self, groups: list[GroupId], after: str) -> Iterator[schedules.Schedule]:
+        self._routing.check_here(groups)
+        states = map(self._routing.state, groups)
+        return merge(*(schedules.by_id(each, after) for each in states), key=lambda each: each.id)
+
+    async def _serve_list(self, groups: int | list[int], after: str) -> Value:
+        listed = islice(self._by_id(from_wire(groups), after), PAGE_MAX)
+        return [_view(each).plain() for each in listed]
+
+    # -------------------------------------------------------------- changing
+    async def put(self, schedule: str, spec: SpecView) -> ScheduleView:
+        """Store a schedule, in place of the one that has this id; return it as it stands then.
+
+        Its workflow has to be deployed and the input has to fit it, as it is now.
+        """
+        runs.check_run_id(schedule)
+        self._routing.check_room(self._routing.group_of(schedule))
+        stored = await self._stored(spec)
+        for _ in range(TRIES_MAX):
+            known = await self._known(schedule)
+            revision = Index(0) if known is None else Index(known.revision)
+            command = PutSchedule(schedule, stored.encode(), revision, self._next(stored))
+            try:
+                await self._say(schedule, command)
+            except ScheduleConflict:
+                continue
+            return await self.show(schedule)
+        raise ScheduleConflict(
+            f"schedule {schedule} was changed by other requests at the same time; try again"
+        )
+
+    async def _known(self, schedule: str) -> ScheduleView | None:
+        try:
+            return await self.show(schedule)
+        except UnknownSchedule:
+            return None
+
+    async def _stored(self, spec: SpecView) -> Spec:
+        """Return what is stored of a schedule, checked as far as it can be today."""
+        encryption = self._routing.encryption
+        if encryption.is_on:
+            await encryption.agreed()
+        definition = await self._starts.definitions.find(spec.name, spec.version or None)
+        given = to_plain(spec.input)
+        if not isinstance(given, (dict, list)):
+            raise InvalidInput(
+                "the input of a schedule must map parameters to values, or list them"
+            )
+        self._starts.loader.checked_input(definition, given)
+        Calendar(spec.when, spec.zone)
+        data = pack(given, floats=True)
+        return Spec(
+            spec.name,
+            spec.version,
+            await encryption.seal(data) if encryption.is_on else data,
+            spec.when,
+            spec.zone,
+            spec.overlap,
+            Millis(spec.start_at),
+            Millis(spec.end_at),
+            spec.catch_up_ms,
+        )
+
+    def _next(self, spec: Spec) -> Millis:
+        """Return the first time from now, and from the schedule's start, on; 0 if there is none."""
+        behind = max(self._now(), spec.start_at - 1)
+        return Calendar(spec.when, spec.zone).after(Millis(behind)) or Millis(0)
+
+    async def pause(self, schedule: str, reason: str, request: str | None = None) -> None:
+        """Stop a schedule from firing; the same ``request`` does so once."""
+        await self._say(schedule, PauseSchedule(schedule, reason, request or self._unique()))
+
+    async def resume(self, schedule: str, request: str | None = None) -> None:
+        """Let a paused schedule fire again, from now on; the same ``request`` does so once."""
+        view = await self.show(schedule)
+        next_at = self._next(await self._stored(view.spec))
+        await self._say(schedule, ResumeSchedule(schedule, next_at, request or self._unique()))
+
+    async def drop(self, schedule: str, revision: int | None = None) -> None:
+        """Remove a schedule; one that is not there is fine.
+
+        `ScheduleConflict` if it is not at ``revision`` any more; None is the one that it is at now.
+        """
+        if revision is None:
+            known = await self._known(schedule)
+            if known is None:
+                return
+            revision = known.revision
+        await self._say(schedule, DropSchedule(schedule, Index(revision)))
+
+    async def trigger(self, schedule: str, at: int | None) -> RunId:
+        """Start a run now, also beside others; return its id. The same moment ``at`` is one run."""
+        moment = Millis(at) if at is not None else self._now()
+        if moment < 0:
+            raise UsageError("the moment that names a run is not before 1970")
+        await self._start(schedule, lambda _view: [moment])
+        return (await self._appeared(schedule, [moment]))[0]
+
+    async def backfill(self, schedule: str, start: int, end: int) -> list[RunId]:
+        """Start a run for each time of a schedule from ``start`` to ``end``; return their ids.
+
+        Times whose runs there were already start none. `LimitExceeded` above 1,000.
+        """
+
+        def times(view: ScheduleView) -> list[Millis]:
+            limit = schedules.BACKFILL_MAX
+            calendar = Calendar(view.spec.when, view.spec.zone)
+            found = calendar.between(Millis(start), Millis(end), limit + 1)
+            if len(found) > limit:
+                raise LimitExceeded(
+                    f"this would start more than {limit:,} runs; use shorter periods"
+                )
+            return found
+
+        return await self._appeared(schedule, await self._start(schedule, times))
+
+    async def _appeared(self, schedule: str, times: list[Millis]) -> list[RunId]:
+        """Return the runs of some times once they are there: starts travel from one group to another."""
+        found = [schedules.run_id_of(schedule, at) for at in times]
+        for run_id in found:
+            if not await self._lookup.appeared(run_id, self._routing.timeout_s):
+                raise Unavailable(
+                    f"run {run_id} has not started yet; if it stays away, the log of the node that leads "
+                    "the schedule's group says why"
+                )
+        return found
+
+    async def _start(
+        self, schedule: str, times: Callable[[ScheduleView], list[Millis]]
+    ) -> list[Millis]:
+        """Start the runs of some times; a run's id is its time, so doing it twice starts none twice."""
+        self._routing.check_room(self._routing.group_of(schedule))
+        for _ in range(TRIES_MAX):
+            view = await self.show(schedule)
+            found = times(view)
+            try:
+                await self._say(schedule, Backfill(schedule, Index(view.revision), [*found]))
+            except ScheduleConflict:
+                continue
+            return found
+        raise ScheduleConflict(
+            f"schedule {schedule} was changed by other requests at the same time; try again"
+        )
+
+    async def _say(self, schedule: str, command: Command) -> None:
+        await self._routing.propose(self._routing.group_of(schedule), command.encode())
+
+
+def _view(known: schedules.Schedule) -> ScheduleView:
+    return ScheduleView(
+        id=known.id,
+        spec=_spec_view(known.plan),
+        revision=known.revision,
+        next_at=known.due or 0,
+        paused=known.paused is not None,
+        reason=known.paused or "",
+        current=known.current,
+        waiting_at=known.waiting,
+        last_at=known.last_at,
+        fired=known.fired,
+        left_out=known.left_out,
+        missed=len(known.behind),
+    )
+
+
+def _spec_view(spec: Spec) -> SpecView:
+    return SpecView(
+        name=spec.name,
+        when=spec.when,
+        input=unpack(spec.input),
+        version=spec.version,
+        zone=spec.zone,
+        overlap=cast("Any", spec.overlap),
+        start_at=spec.start_at,
+        end_at=spec.end_at,
+        catch_up_ms=spec.catch_up,
+    )
+
+
+def _view_of(plain: Value) -> ScheduleView:
+    fields = cast("dict[str, Any]", plain)
+    return ScheduleView(**{**fields, "spec": SpecView(**fields["spec"])})

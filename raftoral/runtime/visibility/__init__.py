@@ -1,0 +1,1 @@
+"""Finding runs: show, list, count, filters and retention."""

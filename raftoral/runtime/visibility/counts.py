@@ -1,0 +1,228 @@
+"""How many runs there are, and which of them need a person. No run is read for a count, unless there is a filter.
+
+Groups count what they store: status, version, and why a run has stopped. Only a replay knows at which step a live run
+stands, so each owner counts that in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
+from raftoral.formats import OLDEST
+from raftoral.machines import counting, listing, management, queued, runs
+from raftoral.machines.commands import CountRuns
+from raftoral.machines.counting import Cause
+from raftoral.replay.wording import last_key
+from raftoral.runtime.execution.census import Census, Stand
+from raftoral.runtime.views import AttentionView, CauseView, CountView
+from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded
+from raftoral.runtime.why import awaited, failing, literal, main_step
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from raftoral.ids import GroupId, NodeId, RunId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.executor import Executor
+    from raftoral.runtime.visibility.listing import Listing
+    from raftoral.runtime.visibility.lookup import Lookup
+
+SLICE: Final = 100
+CAUSES_MAX: Final = 100
+EXAMPLES: Final = 5
+KINDS: Final = ("failed", "parked", "failing", "waits", "paused")
+"""What needs a person, the most urgent first."""
+
+
+class Counts:
+    """The counts of one node; all methods belong to the node's loop."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        lookup: Lookup,
+        lists: Listing,
+        executors: Mapping[GroupId, Executor],
+    ) -> None:
+        self._routing = routing
+        self._lookup = lookup
+        self._lists = lists
+        self._executors = executors
+        routing.serve("run.count", self.of_groups)
+        routing.serve("run.causes", self._causes)
+        routing.serve("run.waits", self._own_stands)
+
+    async def count(self, by: list[str], where: str) -> list[CountView]:
+        """Return the counts of the whole cluster, the largest first; see `Node.count`."""
+        if "step" in by and {*by} <= {"step", "workflow", "version"} and not where:
+            rows = [
+                ("", at.workflow, at.step, at.version, at.line, number)
+                for at, number, _ in (await self._stands())[0]
+            ]
+        elif {*by} <= {"status", "workflow", "version"}:
+            is_kept = not where and management.cluster_format(self._routing.topology) > OLDEST
+            stored = self._of_all("run.count", self.of_groups) if is_kept else self._listed(where)
+            rows = [(status, name, "", v, 0, number) for status, name, v, number in await stored]
+        else:
+            raise InvalidInput(
+                "count by status, workflow, version or step; step goes with neither status nor a filter"
+            )
+        wanted = [name in by for name in ("status", "workflow", "step", "version", "version")]
+        found: Counter[tuple[Any, ...]] = Counter()
+        for row in rows:
+            key = (v if keep else type(v)() for v, keep in zip(row, wanted, strict=False))
+            found[*key] += row[-1]
+        ordered = sorted(found.items(), key=lambda each: (-each[1], each[0]))
+        return [CountView(number, *key) for key, number in ordered if number]
+
+    async def attention(self) -> AttentionView:
+        """Return what needs a person; see `Node.attention`."""
+        stands, silent = await self._stands()
+        rows: list[Any] = [
+            [[at.need, at.workflow, at.version, at.name, at.error], *rest]
+            for at, *rest in stands
+            if at.need
+        ]
+        found = _merged([*rows, *await self._of_all("run.causes", self._causes)])
+        causes = [await self._view(Cause(*cause), *rest) for cause, *rest in found[:CAUSES_MAX]]
+        return AttentionView(causes, len(found) > CAUSES_MAX, silent)
+
+    async def _view(self, cause: Cause, number: int, oldest: list[Any]) -> CauseView:
+        """Return a cause with what its oldest run says."""
+        kind, workflow, version, step, detail = cause
+        error = detail if kind in ("failed", "failing") else ""
+        equal = {
+            "workflow": workflow,
+            "version": version,
+            "status": "running" if kind in ("failing", "waits") else kind,
+            **({"step": step} if step or kind == "failed" else {}),
+            **({"error": error} if kind == "failed" else {}),
+        }
+        where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())
+        ids = [run_id for _, run_id in oldest]
+        view = CauseView(kind, workflow, version, step, error, number, ids, oldest[0][0], where)
+        with suppress(UnknownRun, ResultExpired, Unavailable):  # The row is of use without it.
+            run = await self._lookup.glance(ids[0])
+            steps = [each.message for each in run.standing if each.name == step]
+            message = run.error.message if run.error else run.reason or "".join(steps[:1])
+            due = min((each.due for each in run.standing if each.due), default=0)
+            view = replace(view, message=message[:500], due=due * (run.status == runs.RUNNING))
+        await asyncio.sleep(0)
+        return view
+
+    # -------------------------------------------------------------- what groups store
+    async def _of_all(
+        self, method: str, here: Callable[[list[GroupId]], Awaitable[list[Any]]]
+    ) -> list[Any]:
+        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+            is_here = node == self._routing.node
+            return await (
+                here(groups) if is_here else self._routing.call(node, method, [[*groups]])
+            )
+
+        return [*chain.from_iterable(await self._routing.ask_nodes(ask, self._routing.groups()))]
+
+    async def _counted(self, group: GroupId) -> None:
+        """Return once a group that is here has counted all its runs."""
+        await asyncio.sleep(0.001 * (group % 4 == 0))  # Commits go on between two groups.
+        self._routing.check_here([group])
+        while self._routing.state(group).get(counting.CURSOR) != counting.ALL:
+            await self._routing.propose(group, CountRuns(SLICE).encode())
+            self._routing.check_here([group])
+
+    async def of_groups(self, groups: list[GroupId]) -> list[Any]:
+        """Return status, workflow, version and number of runs for some groups that are here.
+
+        Until the upgrade to this release is finished, only the status is known.
+        """
+        found: Counter[tuple[str, str, int]] = Counter()
+        for group in groups:
+            self._routing.check_here([group])
+            if management.cluster_format(self._routing.topology) == OLDEST:
+                by_status = listing.counts(self._routing.state(group)).runs
+                found.update({(status, "", 0): number for status, number in by_status.items()})
+            else:
+                await self._counted(group)
+                found.update(counting.counts(self._routing.state(group)))
+        return [[*key, number] for key, number in found.items()]
+
+    async def _causes(self, groups: list[GroupId]) -> list[Any]:
+        rows = []
+        for group in groups:
+            await self._counted(group)
+            state = self._routing.state(group)
+            needy = (each for each in counting.causes(state) if self._needs_person(each[0]))
+            for cause, number in [*islice(needy, CAUSES_MAX + 1)]:
+                rows.append([cause, number, [*islice(counting.runs_of(state, cause), EXAMPLES)]])
+        return _merged(rows)
+
+    def _needs_person(self, cause: Cause) -> bool:
+        if cause.kind == runs.FAILED:
+            return not self._lookup.declares(cause.workflow, cause.version, cause.detail)
+        return not cause.detail.startswith(queued.REASON)
+
+    async def _listed(self, where: str) -> list[Any]:
+        found: Counter[tuple[str, str, int]] = Counter()
+        after = None
+        while page := await self._lists.page(listing.Filter(where=where), LIST_MAX, after):
+            found.update((run.status, run.name, run.version) for run in page)
+            after = page[-1].id
+        return [[*key, number] for key, number in found.items()]
+
+    # -------------------------------------------------------------- what owners know
+    async def _stands(self) -> tuple[list[tuple[Stand, int, list[Any]]], list[int]]:
+        """Return what the nodes have counted, and which of them are silent."""
+        check_upgraded(self._routing, "counting by step")
+        answers = await self._routing.ask_all("run.waits", self._own_stands, [])
+        rows = chain.from_iterable(answers.values())
+        nodes = management.nodes(self._routing.topology)
+        silent = [int(each.id) for each in nodes if each.id not in answers]
+        return [(Stand(*stand), number, oldest) for stand, number, oldest in rows], silent
+
+    async def _own_stands(self) -> list[Any]:
+        rows: dict[Stand, list[Any]] = {}
+        for group, executor in [*self._executors.items()]:
+            census = executor.census()
+            for looked, run_id in enumerate([*census.stale]):
+                if looked % 20 == 0:
+                    await asyncio.sleep(0)
+                if self._executors.get(group) is executor:
+                    self._count(group, census, run_id)
+            census.sort()
+            for stand, since in census.stands.items():
+                if since:
+                    row = rows.setdefault(stand, [[*stand], 0, []])
+                    first = [[at, run_id] for run_id, at in islice(since.items(), EXAMPLES)]
+                    row[1:] = row[1] + len(since), sorted(row[2] + first)[:EXAMPLES]
+        return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
+
+    def _count(self, group: GroupId, census: Census, run_id: RunId) -> None:
+        census.drop(run_id)
+        run = runs.find(self._routing.state(group), run_id)
+        if run is None or not run.live or run.owner != self._routing.node:
+            return
+        stand, since = Stand(run.name, run.version), int(run.started_at)
+        if steps := self._lookup.standing(group, run):
+            first = main_step(steps)
+            key = first.name if first.kind in ("signal", "update") else last_key(first.path)
+            stand, since = stand._replace(step=f"{first.kind} {key}", line=first.line), first.since
+            if run.status == runs.RUNNING and (failing(steps) or awaited(steps)):
+                need = "failing" if first.error else "waits"
+                stand = stand._replace(need=need, name=first.name, error=first.error)
+        census.put(run_id, stand, since)
+
+
+def _merged(rows: list[Any]) -> list[Any]:
+    """Return rows of cause, number and oldest runs with each cause once, the most urgent first."""
+    found: dict[Cause, list[Any]] = {}
+    for cause, number, oldest in rows:
+        row = found.setdefault(Cause(*cause), [[*cause], 0, []])
+        row[1:] = row[1] + number, sorted([*row[2], *map(list, oldest)])[:EXAMPLES]
+    ordered = sorted(found.values(), key=lambda row: (KINDS.index(row[0][0]), -row[1], row[2]))
+    return ordered[: CAUSES_MAX + 1]

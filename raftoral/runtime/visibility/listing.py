@@ -1,0 +1,228 @@
+"""Lists runs of all groups, merged by when they started, page by page.
+
+Owns the merging. A list shows what the answering members have applied: it does not wait for a read
+barrier of every group. Each node is asked once, for all groups that it is to answer for. A page goes on
+behind the last run seen, over all groups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from heapq import merge
+from itertools import chain, islice, repeat
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from raftoral.codec import pack
+from raftoral.errors import InvalidInput, UsageError
+from raftoral.formats import OLDEST
+from raftoral.ids import Millis, RunId
+from raftoral.machines import listing, management
+from raftoral.machines.listing import Filter
+from raftoral.machines.runs import find
+from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.views import RunView, plain_run, run_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable
+
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.machines.runs import Run
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.visibility.filters import Where
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
+
+LIST_MAX: Final = 1_000
+LIST_SLICE: Final = 10
+"""How many runs are looked at before the loop gets its turn again."""
+
+PAGE_BYTES_MAX: Final = 256 * 1024
+
+
+class Place(NamedTuple):
+    """Where a page of a list ends: when its last run started, and its id."""
+
+    started_at: Millis
+    run_id: RunId
+
+
+class Listing:
+    """The lists of one node."""
+
+    def __init__(self, routing: Routing, lookup: Lookup, now: Callable[[], Millis]) -> None:
+        self._now = now
+        self._routing = routing
+        self._lookup = lookup
+        routing.serve("run.list", self._serve_list)
+
+    async def page(self, wanted: Filter, limit: int, after: str | None) -> list[RunView]:
+        """Return up to ``limit`` runs of all groups, the one started last first."""
+        if not 1 <= limit <= LIST_MAX:
+            raise UsageError(f"`limit` must be from 1 to {LIST_MAX}, not {limit}")
+        if wanted.where:
+            check_upgraded(self._routing, "a filter")
+        last = await self._lookup.show(after, local=True) if after is not None else None
+        behind = None if last is None else _place(last)
+
+        async def of_node(node: NodeId, groups: list[GroupId]) -> list[RunView]:
+            if node == self._routing.node:
+                return await self._newest(groups, wanted, limit, behind)
+            return await self._newest_of(node, groups, wanted, limit, behind)
+
+        pages = await self._routing.ask_nodes(of_node, self._routing.groups())
+        return sorted(chain.from_iterable(pages), key=_place, reverse=True)[:limit]
+
+    async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
+        """Yield the first page now, and whenever it is another one a second later."""
+        last, clock = None, asyncio.get_running_loop().time
+        while True:
+            began = clock()
+            page = await self.page(Filter(where=where), limit, None)
+            pause = max(1, 5 * (clock() - began))  # A costly filter must not keep the node busy.
+            if page != last:
+                yield (last := page)
+            await asyncio.sleep(pause)
+
+    async def _newest(
+        self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
+    ) -> list[RunView]:
+        """Return the newest runs of some groups that are here."""
+        encryption = self._routing.encryption
+        wanted, where = _narrowed(wanted)
+        if (
+            where
+            and where.ranged
+            and encryption.is_on
+            and (hidden := where.ranged - {*encryption.sealer().plain_cells})
+        ):
+            raise InvalidInput(
+                f"cell {min(hidden)} is encrypted: compare it with == or in, or name it in --plain-cells"
+            )
+        found = await self._stored(groups, wanted, where, limit, behind)
+        if wanted.cells and encryption.is_on:
+            sealed = replace(wanted, cells=encryption.searched(wanted.cells))
+            if sealed != wanted:
+                found += await self._stored(groups, sealed, where, limit, behind)
+                found = sorted(found, key=_place, reverse=True)[:limit]
+        return found
+
+    async def _stored(
+        self,
+        groups: list[GroupId],
+        wanted: Filter,
+        where: Where | None,
+        limit: int,
+        behind: Place | None,
+    ) -> list[RunView]:
+        """Return those of them whose cells are stored as they are ``wanted``."""
+        self._routing.check_here(groups)
+        now = self._now()
+        states = {group: self._routing.state(group) for group in groups}
+        # A short list is for people, who do not notice pauses in which commits go first. Long ones are for programs.
+        wake = not where and limit <= 100
+        pause, each = (0.001, 4) if wake else (0, LIST_SLICE)
+        scans = []
+        for group, state in states.items():
+            scan = zip(repeat(group), listing.newest_first(state, wanted, behind), strict=False)
+            scans.append(chain([*islice(scan, 1)], scan))
+            if len(scans) % each == 0:
+                await asyncio.sleep(pause)
+                self._routing.check_here(groups)
+        runs = merge(*scans, key=_place_of, reverse=True)
+        found: list[RunView] = []
+        for seen, (group, read) in enumerate(runs, start=1):
+            if where and where.reads_step and read.live:
+                await self._lookup.replayed(group, read.id)
+                self._routing.check_here(groups)
+            run = find(states[group], read.id)  # It may have changed since the merge read it.
+            if run is not None and wanted.fits(states[group], run):
+                view = self._lookup.explained(self._lookup.view(group, run), run, wake=wake)
+                if run.encrypted:
+                    view = await self._routing.encryption.view(
+                        view, needed=bool(where and where.cells)
+                    )
+                    self._routing.check_here(groups)
+                if where is None or where.fits(view, now):
+                    found.append(view)
+                if len(found) == limit:
+                    break
+            if seen % each == 0:
+                await asyncio.sleep(pause)  # A long list must not hold up heartbeats.
+                self._routing.check_here(groups)
+        return found
+
+    async def _newest_of(
+        self, node: NodeId, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
+    ) -> list[RunView]:
+        """Return the newest runs of some groups that another node has."""
+        found: list[RunView] = []
+        while len(found) < limit:
+            marker: Value = None if behind is None else [*behind]
+            asked: list[Value] = [to_wire(groups), _plain(wanted), limit - len(found), marker]
+            answer = await self._routing.call(node, "run.list", asked)
+            page, more = cast("tuple[list[Value], bool]", answer)
+            found += [run_of(each) for each in page]
+            if not more:
+                break
+            behind = _place(found[-1])
+        return found
+
+    async def _serve_list(
+        self,
+        groups: int | list[int],
+        wanted: dict[str, Any],
+        limit: int,
+        behind: list[Any] | None,
+    ) -> Value:
+        """Answer with as many views as fit one message, and whether there are more."""
+        place = None if behind is None else Place(*behind)
+        page: list[Value] = []
+        size = 0
+        for view in await self._newest(from_wire(groups), Filter(**wanted), limit, place):
+            plain = plain_run(view)
+            size += len(pack(plain, floats=True, bytes_max=2 * PAGE_BYTES_MAX))
+            if page and size > PAGE_BYTES_MAX:
+                return [page, True]
+            page.append(plain)
+        return [page, False]
+
+
+def check_upgraded(routing: Routing, what: str) -> None:
+    """Raise `UsageError` while nodes of the release before, which do not know ``what``, may be in the cluster."""
+    if management.cluster_format(routing.topology) == OLDEST:
+        raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
+
+
+def _place_of(pair: tuple[GroupId, Run]) -> Place:
+    return Place(pair[1].started_at, pair[1].id)
+
+
+def _place(view: RunView) -> Place:
+    return Place(Millis(view.started_at), RunId(view.id))
+
+
+def _plain(wanted: Filter) -> Value:
+    """Nodes of the release before know no ``where``."""
+    return {
+        name: getattr(wanted, name) for name in Filter.__slots__ if name != "where" or wanted.where
+    }
+
+
+def _narrowed(wanted: Filter) -> tuple[Filter, Where | None]:
+    """Return a filter with what an index can find of its text, and the test of the whole text."""
+    if not wanted.where:
+        return wanted, None
+    from raftoral.runtime.visibility.filters import CELL, where_of  # Late: it loads the parser.
+
+    where = where_of(wanted.where)
+    status, name = (
+        wanted.status or where.equal.get("status"),
+        wanted.name or where.equal.get("workflow"),
+    )
+    cells = {
+        key.removeprefix(CELL): pack(value)
+        for key, value in where.equal.items()
+        if key.startswith(CELL)
+    }
+    return replace(wanted, status=status, name=name, cells=cells | wanted.cells), where
