@@ -92,7 +92,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.settings import settings
     from raftoral.values import Money
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "RESULT",
