@@ -6,6 +6,7 @@ The rule it keeps: a page gets views only through `Console._read`, which hides w
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -234,14 +235,34 @@ def _around(request: Request, *, live: bool) -> dict[str, Any]:
     }
 
 
+def _is_local_http(request: Request) -> bool:
+    """Return whether the browser itself uses plain HTTP on loopback, where a cookie need not be Secure.
+
+    A loopback Host does not prove it: by default nginx puts the upstream's address there. These headers
+    need no trust, since they can only make the cookie stricter.
+    """
+    headers = request.headers
+    hosts = [headers.get("host", ""), *headers.getlist("x-forwarded-host")]
+    if origin := headers.get("origin", "").partition("://")[2]:
+        hosts.append(origin)
+    schemes = [
+        request.scope["scheme"],
+        headers.get("origin", "").partition(":")[0],
+        *headers.getlist("x-forwarded-proto"),
+        *re.findall(r'(?i)\bproto="?(\w+)', ",".join(headers.getlist("forwarded"))),
+    ]
+    return "https" not in ",".join(schemes).lower() and all(
+        is_loopback(host_of(each)) for each in hosts
+    )
+
+
 def _set_cookie(request: Request, response: Response, token: str) -> None:
-    is_local = is_loopback(host_of(request.headers.get("host", "")))
     response.set_cookie(
         access.cookie_name(request),
         token,
         max_age=None if token else 0,
         path=_base(request) or "/",
-        secure=request.scope["scheme"] == "https" or not is_local,
+        secure=not _is_local_http(request),
         httponly=True,
         samesite="strict",
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.api import bodies
 from raftoral.convert import json_schema
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from raftoral.api.endpoints import Endpoint
     from raftoral.registry.schemas import Schemas
 
+_SCHEMAS: Final = "#/components/schemas/"
+
 
 def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -> dict[str, Any]:
     """Return the OpenAPI 3.1 description of ``endpoints``, with what each workflow takes and gives."""
@@ -23,14 +25,23 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
     kinds.append(bodies.ErrorResponse)
     schemas, components = json_schema(kinds)
     by_kind = dict(zip(kinds, schemas, strict=True))
+    for workflow in workflows:
+        # Generators name a class by its title, and two workflows may each have an `Order`.
+        components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
+    taken = {_identifier(name) for name in components}
     for kind, cases in _cases(workflows).items():
         if cases and kind in by_kind:
-            name, general = f"{kind.__name__}.any", by_kind[kind]
-            each = [{"title": title, "allOf": [general, {"properties": p}]} for title, p in cases]
-            components[name] = {"anyOf": [*each, general]}
-            by_kind[kind] = {"$ref": f"#/components/schemas/{name}"}
-    for workflow in workflows:
-        components.update(workflow.components)
+            general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
+            variants = []
+            for case, fields in cases:
+                name = _unused(f"{case}.{general['title']}", taken)
+                # Flat, because generators drop an operation that has `allOf` inside `anyOf`.
+                properties = general["properties"] | fields
+                components[name] = {**general, "title": name, "properties": properties}
+                variants.append({"$ref": _SCHEMAS + name})
+            name = f"{general['title']}.any"
+            components[name] = {"anyOf": [*variants, by_kind[kind]]}
+            by_kind[kind] = {"$ref": _SCHEMAS + name}
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in endpoints:
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, by_kind)
@@ -45,13 +56,37 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
     }
 
 
+def _identifier(name: str) -> str:
+    """Return what remains of a schema's name in generated code, whichever case style that has."""
+    return re.sub(r"[^a-z0-9]", "", name.lower())
+
+
+def _unused(wanted: str, taken: set[str]) -> str:
+    """Return a valid schema name like ``wanted``, and add it to ``taken``."""
+    name = base = re.sub(r"[^\w.-]", "_", wanted, flags=re.ASCII)
+    number = 1
+    while _identifier(name) in taken:
+        name = f"{base}{(number := number + 1)}"
+    taken.add(_identifier(name))
+    return name
+
+
+def _named(workflow: Schemas) -> dict[str, Any]:
+    return {"name": {"type": "string", "const": workflow.name}}
+
+
 def _cases(workflows: Sequence[Schemas]) -> dict[type, list[tuple[str, dict[str, Any]]]]:
-    """Return what a body holds for each workflow, signal and update: a title, and schemas of fields."""
-    starts = [(w.name, {"name": {"const": w.name}, "input": w.input}) for w in workflows]
+    """Return what a body holds for each workflow, signal and update: a name, and schemas of fields."""
+    starts = [(w.name, _named(w) | {"input": w.input}) for w in workflows]
+    # The result is null until the run completes, and without the scope `values`.
+    results = [
+        (w.name, _named(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
+        for w in workflows
+    ]
     return {
         bodies.StartRequest: starts,
         bodies.PutScheduleRequest: starts,
-        RunView: [(w.name, {"name": {"const": w.name}, "result": w.result}) for w in workflows],
+        RunView: results,
         bodies.SignalRequest: _mail((w.name, w.signals) for w in workflows),
         bodies.UpdateRequest: _mail((w.name, w.updates) for w in workflows),
     }
@@ -61,7 +96,7 @@ def _mail(
     boxes: Iterable[tuple[str, dict[str, dict[str, Any]]]],
 ) -> list[tuple[str, dict[str, Any]]]:
     return [
-        (f"{name} of {workflow}", {"payload": schema})
+        (f"{workflow}.{name}", {"payload": schema})
         for workflow, box in boxes
         for name, schema in box.items()
     ]

@@ -32,6 +32,9 @@ ALIVE_SECONDS: Final = 15.0
 SOON_SECONDS: Final = 1.0
 """How long the first event is waited for until the answer begins without it."""
 
+# Without the second, nginx holds events back until its buffer is full.
+_HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
+
 
 class Message(NamedTuple):
     """One event of a stream: its name, its body, and an id to go on behind it."""
@@ -71,7 +74,7 @@ async def streamed(
     if first.done():
         first.result()
     body = _body(messages, first, doing, stopping, seconds, exact)
-    return StreamingResponse(body, 200, {"cache-control": "no-store"}, "text/event-stream")
+    return StreamingResponse(body, 200, _HEADERS, "text/event-stream")
 
 
 async def _body(

@@ -17,7 +17,14 @@ import httpx
 from raftoral.client.failures import error_of
 from raftoral.codec import MEDIA_TYPE, pack, unpack
 from raftoral.convert import from_json, to_plain
-from raftoral.errors import CorruptionError, InvalidInput, Unavailable, UsageError
+from raftoral.errors import (
+    CorruptionError,
+    InvalidInput,
+    LimitExceeded,
+    RaftoralError,
+    Unavailable,
+    UsageError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -30,6 +37,8 @@ _SILENCE_SECONDS: Final = 45.0
 _SERVED_SECONDS: Final = 1.0
 """A stream that lived for so long was served, so what ends it is a new failure."""
 _BODY_BYTES_MAX: Final = 1024 * 1024
+_GATEWAY_STATUSES: Final = (502, 503, 504)
+"""What a proxy responds with when it cannot reach the node."""
 
 
 class Event(NamedTuple):
@@ -146,7 +155,8 @@ class Connection:
             response = await self._wire.send(node, request)
         except httpx.TransportError as error:
             raise _problem(node, error) from None
-        self._has_answered = True
+        if response.status_code not in _GATEWAY_STATUSES:
+            self._has_answered = True
         return response
 
     async def _answer_of(self, node: Address, response: httpx.Response) -> dict[str, Any]:
@@ -162,9 +172,16 @@ class Connection:
             if response.is_success:
                 return cast("dict[str, Any]", answer)
             failure = answer.get("error")
-            if isinstance(failure, dict):
-                raise error_of(failure)
-        raise UsageError(f"the server at {node.url} is not a Raftoral node")
+            # Some gateways have an `error` object too, with a numeric code or none.
+            if isinstance(failure, dict) and isinstance(failure.get("code"), str):
+                error = error_of(failure)
+                if (
+                    type(error) is not RaftoralError
+                    or response.status_code not in _GATEWAY_STATUSES
+                ):
+                    self._has_answered = True
+                    raise error
+        raise _foreign(node, response.status_code)
 
     async def _go_on(self, node: Address, error: Unavailable, tries: _Tries) -> None:
         """Turn to the next node, after a pause if none is there; raise ``error`` if that cannot help.
@@ -205,7 +222,7 @@ class Connection:
                 )
                 if not response.is_success:
                     await self._answer_of(node, response)
-                async for event in _parsed(self._wire.lines(response)):
+                async for event in _parsed(_lines(self._wire.parts(response))):
                     if event.name == "end":
                         return
                     if event.name == "error":
@@ -282,6 +299,20 @@ def _problem(node: Address, error: httpx.TransportError) -> Unavailable:
             return Unavailable(f"the node at {node.url} broke off: {error}")
 
 
+def _foreign(node: Address, status: int) -> RaftoralError:
+    """Return the error for a response that no node wrote: it comes from a proxy or another server."""
+    said = f"HTTP {status} {httpx.codes.get_reason_phrase(status)}".rstrip()
+    if status in _GATEWAY_STATUSES:
+        return NotThere(f"the proxy at {node.url} cannot reach a node ({said})")
+    if status == httpx.codes.TOO_MANY_REQUESTS:
+        return Unavailable(f"the proxy at {node.url} limits the request rate ({said})")
+    if status in (httpx.codes.REQUEST_ENTITY_TOO_LARGE, httpx.codes.REQUEST_URI_TOO_LONG):
+        return LimitExceeded(
+            f"the request is too large for the proxy at {node.url} ({said}); raise its limit"
+        )
+    return UsageError(f"the server at {node.url} is not a Raftoral node ({said})")
+
+
 def segment(text: str) -> str:
     """Return ``text`` as one segment of a path; `UsageError` for what no path can name."""
     if text in ("", ".", ".."):
@@ -289,6 +320,24 @@ def segment(text: str) -> str:
             f"{text!r} names nothing: neither a run or a schedule, nor what it is sent"
         )
     return quote(text, safe="")
+
+
+async def _lines(parts: AsyncIterator[bytes]) -> AsyncIterator[str]:
+    """Yield the complete lines of an event stream.
+
+    Only CR, LF and CRLF end a line, as in `bytes.splitlines`. `str.splitlines`, and httpx with it, also
+    splits at U+2028 and others, which JSON strings may contain.
+    """
+    pending, after_cr = bytearray(), False
+    async for part in parts:
+        if not part:
+            continue
+        for piece in (part.removeprefix(b"\n") if after_cr else part).splitlines(keepends=True):
+            pending += piece
+            if piece.endswith((b"\r", b"\n")):
+                yield pending.rstrip(b"\r\n").decode(errors="replace")
+                pending.clear()
+        after_cr = part.endswith(b"\r")
 
 
 async def _parsed(lines: AsyncIterator[str]) -> AsyncIterator[Event]:

@@ -62,10 +62,6 @@ class Wire(Protocol):
         """Return the body of an answer."""
         ...
 
-    def lines(self, response: httpx.Response) -> AsyncIterator[str]:
-        """Yield the lines of an answer as they come."""
-        ...
-
     def parts(self, response: httpx.Response) -> AsyncIterator[bytes]:
         """Yield the bytes of an answer as they come."""
         ...
@@ -105,9 +101,6 @@ class AsyncWire:
     async def read(self, response: httpx.Response) -> bytes:
         return await response.aread()
 
-    def lines(self, response: httpx.Response) -> AsyncIterator[str]:
-        return response.aiter_lines()
-
     def parts(self, response: httpx.Response) -> AsyncIterator[bytes]:
         return response.aiter_bytes()
 
@@ -135,10 +128,6 @@ class BlockingWire:
 
     async def read(self, response: httpx.Response) -> bytes:
         return response.read()
-
-    async def lines(self, response: httpx.Response) -> AsyncIterator[str]:
-        for line in response.iter_lines():
-            yield line
 
     async def parts(self, response: httpx.Response) -> AsyncIterator[bytes]:
         for part in response.iter_bytes():

@@ -332,17 +332,18 @@ def test_the_proto_file_is_the_service(rewrite: bool) -> None:
     for each in proto.FILE.service[0].method:
         endpoint = proto.METHODS[each.name]
         lines.append(f"  // {endpoint.summary} Scopes: {endpoint.scopes}.")
-        lines.append(
+        lines.append(  # With full type names: inside the service, a method hides the message of its name.
             f"  rpc {each.name}({each.input_type}) returns ({'stream ' * each.server_streaming}{each.output_type});"
         )
     for message in proto.FILE.message_type:
         lines += ["}", "", f"message {message.name} {{"]
         for field in message.field:
-            kind = field.type_name or field.Type.Name(field.type).removeprefix("TYPE_").lower()
+            scalar = field.Type.Name(field.type).removeprefix("TYPE_").lower()
+            kind = field.type_name.removeprefix(f".{proto.PACKAGE}.") or scalar
             lines.append(
                 f"  {'optional' if field.proto3_optional else 'repeated'} {kind} {field.name} = {field.number};"
             )
-    text = "\n".join([*lines, "}\n"]).replace(f".{proto.PACKAGE}.", "")
+    text = "\n".join([*lines, "}\n"])
     if rewrite:
         (DOCS / "raftoral.proto").write_text(text)
     assert text == (DOCS / "raftoral.proto").read_text()
