@@ -15,6 +15,7 @@ import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from raftoral.api.roles import Startup, startup
 from raftoral.api.workers import SharedNode
 from raftoral.errors import NodeStopped, UsageError
 from raftoral.runtime.blocking import BlockingCalls, blocking
@@ -103,6 +104,8 @@ class BlockingNode(BlockingCalls):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
+        self._deferred = False
+        """Whether the node is to start with the first call."""
         self._starting: dict[int, threading.Lock] = {}
         """One lock for each process, because a fork may happen while it is held."""
 
@@ -124,7 +127,14 @@ class BlockingNode(BlockingCalls):
         with self._lock():
             if self._loop is not None and not self._is_forked():
                 raise UsageError("this node is already started")
-            self._begin()
+            how = startup()
+            if how.client:
+                self.node.role = "client"
+            elif self.node.role is not None:
+                how = Startup(deferred=how.deferred and self.node.role == "client")
+            self.node.command, self._deferred = how.command, how.deferred
+            if not how.deferred:
+                self._begin()
         return self
 
     def _is_forked(self) -> bool:
@@ -145,12 +155,13 @@ class BlockingNode(BlockingCalls):
         except BaseException:
             self._end_thread()
             raise
-        self._process = os.getpid()
+        self._process, self._deferred = os.getpid(), False
         atexit.register(self._end, self._process)
 
     def stop(self) -> None:
         """Stop the node. Runs go on elsewhere, or here after the next start."""
         atexit.unregister(self._end)
+        self._deferred = False
         if self._loop is not None and not self._is_forked():
             self._wait(self.node.stop())
             self._end_thread()
@@ -190,10 +201,14 @@ class BlockingNode(BlockingCalls):
         return self._wait(number())
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        if self._is_forked():
-            with self._lock():
-                if self._is_forked():
-                    self._begin()
+        if (self._deferred and threading.current_thread() is not self._thread) or self._is_forked():
+            try:
+                with self._lock():
+                    if self._deferred or self._is_forked():
+                        self._begin()
+            except BaseException:
+                work.close()
+                raise
         if self._loop is None or threading.current_thread() is self._thread:
             work.close()
             if self._loop is None:

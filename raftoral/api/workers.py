@@ -18,7 +18,7 @@ from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.registry.loader import Loader
 from raftoral.registry.schemas import schemas_of
 from raftoral.runtime import node
-from raftoral.storage.folder import Claim, FolderInUse
+from raftoral.storage.folder import Claim, FolderInUse, last_command
 from raftoral.storage.rocks import can_open
 from raftoral.transport import unix
 from raftoral.transport.unix import UNIX
@@ -44,6 +44,8 @@ LOOK_EVERY_S: Final = 0.25
 ANSWER_S: Final = 10.0
 PATIENCE_S: Final = 10.0
 """For so long a call is repeated while no process is the node, or the new one has not found the others yet."""
+SERVER_WAIT_S: Final = 1.0
+"""How long a client waits for a socket to appear: long enough for one process to take over from another."""
 
 
 class LocalServer:
@@ -120,6 +122,9 @@ class SharedNode(node.Node):
     shared = True
     """Whether this process may be one of several. A command that starts a node means a new one."""
 
+    command = ""
+    """The management command that this process runs. It then takes over only from the same command."""
+
     url: str = ""
     """Where the HTTP API is, for `raftoral --node` and clients; empty if there is none."""
 
@@ -132,6 +137,9 @@ class SharedNode(node.Node):
 
     async def _enter(self) -> None:
         """Be the node, or ask the process that is, and take over when it ends."""
+        if self.role == "client":
+            await self._connect()
+            return
         begun, say_after_s, seen = time.monotonic(), SAY_AFTER_S, ""
         while (other := await self._try_to_enter()) is not None:
             self._holder = holder = self._holder or Holder(unix.socket_of(str(self.config.data)))
@@ -157,6 +165,30 @@ class SharedNode(node.Node):
                 log.warning("this process waits: %s", why)
             await asyncio.sleep(LOOK_EVERY_S)
 
+    async def _connect(self) -> None:
+        """Become a client of the process that is the node; raise `Unavailable` if none can serve."""
+        data = self.config.data
+        if data is None:
+            raise UsageError(
+                "a client reaches its node through the data folder: give it the server's `data`, or use "
+                "`raftoral.Client` with a URL"
+            )
+        path, started = unix.socket_of(data), time.monotonic()
+        self._holder = holder = Holder(path)
+        while not await holder.is_ready():
+            waited = time.monotonic() - started
+            if waited > SERVER_WAIT_S and not unix.is_served(path):
+                raise Unavailable(
+                    f"no server is running on the data folder {data}, and this process is only a client; "
+                    "start the server first"
+                )
+            if waited > PATIENCE_S:
+                raise Unavailable(
+                    f"the server on the data folder {data} is not ready: {holder.waiting}"
+                )
+            await asyncio.sleep(LOOK_EVERY_S)
+        self.url, self._asks = holder.url, True
+
     async def _try_to_enter(self) -> FolderInUse | None:
         """Be the node, unless another process is; then return which.
 
@@ -166,11 +198,17 @@ class SharedNode(node.Node):
             if not can_open():
                 return FolderInUse.by(self.config.data, f"{os.getppid()}", self._note)
             try:
-                self._claim = Claim(self.config.data, self._note)
+                self._claim = Claim(self.config.data, self._note, self.command)
             except FolderInUse as error:
                 if not self.shared:
                     raise
                 return error
+        if self.command:
+            log.warning(
+                "the command `%s` becomes the node and executes runs, since no server is running; "
+                'pass role="client" to prevent that, or role="server" if it is intended',
+                self.command,
+            )
         await super()._enter()
         return None
 
@@ -184,6 +222,8 @@ class SharedNode(node.Node):
         said = ""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
+            if self.command and last_command(str(self.config.data)) != self.command:
+                continue
             try:
                 if await self._try_to_enter() is None:
                     break
@@ -259,6 +299,8 @@ class SharedNode(node.Node):
 
         `NodeRemoved` means that the node was removed from its cluster.
         """
+        if self.role == "client":
+            raise UsageError("a client has no node of its own that could fail")
         if self._successor is not None:
             await asyncio.shield(self._successor)
         return await super().failed()

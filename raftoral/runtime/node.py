@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from raftoral.errors import NodeRemoved, NodeStopped, Unavailable, UsageError
 from raftoral.registry.app import Registry
@@ -53,6 +53,9 @@ class Node(Calls):
     - ``data``: the node's own data folder; None keeps everything in memory. Such a node runs workflows, but
       does not vote beside nodes with data folders, and leaves the cluster when it stops. Processes with the
       same settings share a folder: one is the node, the others ask it, and one of them takes over when it ends.
+    - ``role``: a ``client`` sends its calls to the process that has the ``data`` folder, and never executes runs
+      itself; `Unavailable` if there is none. A ``server`` may become the node. None is a server, except for a
+      `BlockingNode` that is started during ``django.setup()``: see docs/django.md.
     - ``listen``: the address for other nodes; ``advertise`` if they must use a different one.
     - ``http``: where the HTTP API listens, for `raftoral` commands and clients, such as ``127.0.0.1:7480``,
       or ``unix:PATH`` for a Unix socket. None: there is no HTTP API.
@@ -113,8 +116,12 @@ class Node(Calls):
         https_cert: str | Path = "",
         https_key: str | Path = "",
         tls_mode: str = "require",
+        role: Literal["server", "client"] | None = None,
         config: NodeConfig | None = None,
     ) -> None:
+        if role not in (None, "server", "client"):
+            raise UsageError(f'role is "server" or "client", not {role!r:.40}')
+        self.role = role
         self.registry = registry if registry is not None else Registry()
         self.config = config or NodeConfig(
             data=None if data is None else str(data),
@@ -201,7 +208,7 @@ class Node(Calls):
         """Forget what a parent process has started, which goes on there."""
         former = dict(vars(self))
         vars(self).clear()
-        Node.__init__(self, former["registry"], config=former["config"])
+        Node.__init__(self, former["registry"], role=former["role"], config=former["config"])
         # Kept, because what is dropped closes itself, and part of it is shared with the parent.
         self._former = former
 

@@ -66,12 +66,14 @@ class FolderInUse(UsageError):
 class Claim:
     """The right to use a data folder, which one process has until `close`, or until it ends."""
 
-    def __init__(self, path: str, note: str = "") -> None:
+    def __init__(self, path: str, note: str = "", command: str = "") -> None:
         """Claim the folder at ``path``; if only its last part is missing, it is made, for its owner alone.
 
-        ``note`` is a line that others can read. Raises `FolderInUse` if another process has the folder, and
-        `UsageError` or `StorageFailed` if it cannot be used.
+        ``note`` is a line that others can read, ``command`` the management command that this process runs, if any.
+        Raises `FolderInUse` if another process has the folder, and `UsageError` or `StorageFailed` if it cannot
+        be used.
         """
+        holder = f"{os.getpid()} ({command})" if command else os.getpid()
         try:
             Path(path).mkdir(mode=0o700, exist_ok=True)
             self._file: int | None = os.open(Path(path) / "lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -79,7 +81,7 @@ class Claim:
                 fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 close_in_forks(self._file)
                 os.ftruncate(self._file, 0)
-                os.pwrite(self._file, f"{os.getpid()}\n{note}\n".encode(), 0)
+                os.pwrite(self._file, f"{holder}\n{note}\n".encode(), 0)
             except BlockingIOError:
                 said = os.pread(self._file, _CLAIM_BYTES, 0).decode("utf-8", "replace")
                 process, _, rest = said.partition("\n")
@@ -96,6 +98,15 @@ class Claim:
         if self._file is not None:
             os.close(self._file)
             self._file = None
+
+
+def last_command(path: str) -> str:
+    """Return the ``command`` of the latest `Claim` to a folder, held or not; empty if it had none."""
+    try:
+        holder = (Path(path) / "lock").read_text("utf-8", "replace").partition("\n")[0]
+    except OSError:
+        return ""
+    return holder.partition(" ")[2][1:-1]
 
 
 class Folder:

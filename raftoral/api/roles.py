@@ -1,0 +1,69 @@
+"""Which processes of a Django project execute runs, when the project starts its node in `django.setup()`.
+
+Every process of the project runs that code: servers, but also `manage.py migrate`, the reloader of
+`runserver` and the worker processes of activities. Django is never imported first.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Final, NamedTuple
+
+_WORKER: Final = "raftoral.runtime.execution.worker"
+
+
+class Startup(NamedTuple):
+    """How a node starts in this process."""
+
+    deferred: bool = False
+    """Whether the start waits for the first call."""
+    command: str = ""
+    """The management command that this process runs; empty for a server."""
+    client: bool = False
+
+
+def startup() -> Startup:
+    """Return how a node without an explicit role starts, if it is started now."""
+    apps = getattr(sys.modules.get("django.apps"), "apps", None)
+    if apps is None or apps.ready or not apps.loading:
+        return Startup()
+    if getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "") == _WORKER:
+        return Startup(deferred=True, client=True)
+    arguments = _command_line()
+    if arguments is None:
+        return Startup()
+    command = arguments[0] if arguments else "help"
+    if command.startswith("runserver"):
+        return Startup() if _serves(arguments) else Startup(deferred=True, command=command)
+    # A project's own command may be a worker that never calls its node, so that one starts at once.
+    return Startup(deferred=_comes_with_django(command), command=command)
+
+
+def _command_line() -> list[str] | None:
+    """Return the arguments of `manage.py` or `django-admin`; None in any other program."""
+    management = sys.modules.get("django.core.management")
+    if management is None:
+        return None
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+    while frame is not None:
+        if frame.f_code is management.ManagementUtility.execute.__code__:
+            return list(frame.f_locals["self"].argv[1:])
+        frame = frame.f_back
+    return None
+
+
+def _serves(arguments: list[str]) -> bool:
+    """Return whether this process of `runserver` serves requests, rather than watching files."""
+    child = "true" in (os.environ.get("RUN_MAIN"), os.environ.get("WERKZEUG_RUN_MAIN"))
+    return (child or "--noreload" in arguments) and not {"-h", "--help"} & {*arguments}
+
+
+def _comes_with_django(command: str) -> bool:
+    if command in ("help", "version") or command.startswith("-"):
+        return True
+    package = Path(sys.modules["django"].__path__[0])
+    apps = (package / "core", *(package / "contrib").iterdir())
+    return any((app / "management" / "commands" / f"{command}.py").is_file() for app in apps)
