@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, cast
 
 from raftoral.api.guard import BODY_BYTES_MAX, too_large
 from raftoral.codec import MEDIA_TYPE, unpack
@@ -11,6 +11,7 @@ from raftoral.convert import from_json, from_plain
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
 
 # The views are named by the schemas, so they are needed at run time.
+from raftoral.runtime.marks import Public, PublicKeys, Secret
 from raftoral.runtime.views import (  # noqa: TC001
     CountView,
     DefinitionView,
@@ -76,7 +77,7 @@ class MissingRequest:
 class Missing:
     """For each definition and node, why the node could not run it; an empty text if it could."""
 
-    missing: list[dict[str, str]]
+    missing: Public[list[dict[str, str]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +105,11 @@ class VersionRequest:
 class StoredDefinition:
     """A deployed version: its source, and all that is stored of it (base64)."""
 
-    name: str
-    version: int
-    kind: str
-    source: str
-    definition: str
+    name: Public[str]
+    version: Public[int]
+    kind: Public[str]
+    source: Public[str]
+    definition: Public[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,7 +264,7 @@ class PutQueueRequest:
 class Queues:
     """The queues of the cluster, by name."""
 
-    queues: list[QueueView]
+    queues: Public[list[QueueView]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,65 +300,65 @@ class EmptyRequest:
 class Definitions:
     """Deployed versions."""
 
-    definitions: list[DefinitionView]
+    definitions: Public[list[DefinitionView]]
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
     """Numbers of runs, the largest first."""
 
-    counts: list[CountView]
+    counts: Public[list[CountView]]
 
 
 @dataclass(frozen=True, slots=True)
 class Runs:
     """Runs, newest first. Send ``after`` to get the next page; null means that this is the last."""
 
-    runs: list[RunView]
-    after: str | None = None
+    runs: Public[list[RunView]]
+    after: Public[str | None] = None
 
 
 @dataclass(frozen=True, slots=True)
 class Schedules:
     """All schedules, by id."""
 
-    schedules: list[ScheduleView]
+    schedules: Public[list[ScheduleView]]
 
 
 @dataclass(frozen=True, slots=True)
 class StartedRuns:
     """The ids of the runs that were started, or existed already."""
 
-    runs: list[str]
+    runs: Public[list[str]]
 
 
 @dataclass(frozen=True, slots=True)
 class RetryResult:
     """The new generation of the run; it is running now."""
 
-    generation: int
+    generation: Public[int]
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateResult:
     """The run's answer to an update. If it has not ``answered`` yet, send the same id again."""
 
-    answered: bool
-    value: Any = None
+    answered: Public[bool]
+    value: Secret[Any] = None
 
 
 @dataclass(frozen=True, slots=True)
 class Nodes:
     """The nodes of the cluster."""
 
-    nodes: list[NodeView]
+    nodes: Public[list[NodeView]]
 
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
     """All is well: the cluster has stored the request, or the process runs."""
 
-    ok: bool = True
+    ok: Public[bool] = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,9 +368,9 @@ class Health:
     ``node`` is 0 while the node has no number yet.
     """
 
-    ok: bool
-    node: int
-    reason: str = ""
+    ok: Public[bool]
+    node: Public[int]
+    reason: Public[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,26 +380,26 @@ class HistoryEvent:
     ``at`` is when it was recorded, in milliseconds since 1970.
     """
 
-    position: int
-    at: int
-    kind: str
-    fields: dict[str, Any]
-    text: str
-    bytes: str
+    position: Public[int]
+    at: Public[int]
+    kind: Public[str]
+    fields: Annotated[dict[str, Any], PublicKeys("path", "ok", "status")]
+    text: Secret[str]
+    bytes: Secret[str]
 
 
 @dataclass(frozen=True, slots=True)
 class StreamedEvent(HistoryEvent):
     """One event of a stream, with the generation of the run that it belongs to."""
 
-    generation: int
+    generation: Public[int]
 
 
 @dataclass(frozen=True, slots=True)
 class QueryResult:
     """The result of a query."""
 
-    value: Any
+    value: Secret[Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,17 +409,17 @@ class History:
     ``sha256`` is the digest of the stored bytes of all events, in their order.
     """
 
-    run_id: str
-    name: str
-    version: int
-    meaning_hash: str
-    node: int
-    sha256: str
-    kind: str
-    source: str
-    ir: str
-    events: list[HistoryEvent]
-    stored: list[str] = field(default_factory=list)
+    run_id: Public[str]
+    name: Public[str]
+    version: Public[int]
+    meaning_hash: Public[str]
+    node: Public[int]
+    sha256: Secret[str]
+    kind: Public[str]
+    source: Public[str]
+    ir: Public[str]
+    events: Public[list[HistoryEvent]]
+    stored: Secret[list[str]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,16 +429,16 @@ class ErrorDetails:
     An error of a workflow's own may have ``details``.
     """
 
-    code: str
-    message: str
-    details: dict[str, Any] = field(default_factory=dict)
+    code: Public[str]
+    message: Public[str]
+    details: Secret[dict[str, Any]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorResponse:
     """The body of every answer that reports an error."""
 
-    error: ErrorDetails
+    error: Public[ErrorDetails]
 
 
 def is_exact(request: Request, header: str) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
+from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - read at run time
+
 if TYPE_CHECKING:
     from raftoral.values import Value
 else:
@@ -37,10 +39,10 @@ class ErrorView:
     ``where`` is the line of the activity that raised it, such as ``shop.py:41 in charge``, if it is known.
     """
 
-    name: str
-    message: str = ""
-    details: dict[str, Value] = field(default_factory=dict)
-    where: str = ""
+    name: Public[str]
+    message: Secret[str] = ""
+    details: Secret[dict[str, Value]] = field(default_factory=dict)
+    where: Secret[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,14 +54,14 @@ class AttemptView:
     its first attempt a step may wait in a ``queue``.
     """
 
-    path: str
-    activity: str
-    attempt: int
-    running_ms: int = 0
-    next_ms: int = 0
-    error: str = ""
-    heartbeat: Value = None
-    queue: str = ""
+    path: Public[str]
+    activity: Public[str]
+    attempt: Public[int]
+    running_ms: Public[int] = 0
+    next_ms: Public[int] = 0
+    error: Secret[str] = ""
+    heartbeat: Secret[Value] = None
+    queue: Public[str] = ""
 
     def plain(self) -> dict[str, Any]:
         """Return the fields as a map."""
@@ -78,35 +80,35 @@ class StandingView:
     ``error`` and ``message`` are the last failure. Before its first attempt a step may wait in a ``queue``.
     """
 
-    path: str
-    kind: str
-    name: str
-    line: int = 0
-    since: int = 0
-    due: int = 0
-    attempt: int = 0
-    of: int = 0
-    error: str = ""
-    message: str = ""
-    queue: str = ""
+    path: Public[str]
+    kind: Public[str]
+    name: Public[str]
+    line: Public[int] = 0
+    since: Public[int] = 0
+    due: Public[int] = 0
+    attempt: Public[int] = 0
+    of: Public[int] = 0
+    error: Public[str] = ""
+    message: Secret[str] = ""
+    queue: Public[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerView:
     """A node owned a run from the event at ``position`` and the time ``at`` on; 0 is no node."""
 
-    position: int
-    node: int
-    at: int
+    position: Public[int]
+    node: Public[int]
+    at: Public[int]
 
 
 @dataclass(frozen=True, slots=True)
 class ActionView:
     """Who changed a run, when, and by what: ``retry``, ``signal approved``."""
 
-    at: int
-    by: str
-    what: str
+    at: Public[int]
+    by: Public[str]
+    what: Public[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,31 +126,31 @@ class RunView:
     waits in a ``queue``. Only `show` has ``owners`` and ``actions``, the last 32 of each.
     """
 
-    id: str
-    name: str
-    version: int
-    status: Status
-    group: int
-    owner: int
-    epoch: int
-    events: int
-    started_at: int
-    ended_at: int | None = None
-    result: Value = None
-    error: ErrorView | None = None
-    reason: str = ""
-    waiting_for: str = ""
-    generation: int = 0
-    parent: str = ""
-    attributes: dict[str, Value] = field(default_factory=dict)
-    set_aside: list[str] = field(default_factory=list)
-    attempts: list[AttemptView] = field(default_factory=list)
-    unconfirmed: bool = False
-    standing: list[StandingView] = field(default_factory=list)
-    declared: bool = False
-    queue: str = ""
-    owners: list[OwnerView] = field(default_factory=list)
-    actions: list[ActionView] = field(default_factory=list)
+    id: Public[str]
+    name: Public[str]
+    version: Public[int]
+    status: Public[Status]
+    group: Public[int]
+    owner: Public[int]
+    epoch: Public[int]
+    events: Public[int]
+    started_at: Public[int]
+    ended_at: Public[int | None] = None
+    result: Secret[Value] = None
+    error: Public[ErrorView | None] = None
+    reason: Secret[str] = ""
+    waiting_for: Secret[str] = ""
+    generation: Public[int] = 0
+    parent: Public[str] = ""
+    attributes: Secret[dict[str, Value]] = field(default_factory=dict)
+    set_aside: Secret[list[str]] = field(default_factory=list)
+    attempts: Public[list[AttemptView]] = field(default_factory=list)
+    unconfirmed: Public[bool] = False
+    standing: Public[list[StandingView]] = field(default_factory=list)
+    declared: Public[bool] = False
+    queue: Public[str] = ""
+    owners: Public[list[OwnerView]] = field(default_factory=list)
+    actions: Public[list[ActionView]] = field(default_factory=list)
 
     @property
     def ended(self) -> bool:
@@ -196,15 +198,15 @@ class SpecView:
     happens while the last run goes on: `Overlap`.
     """
 
-    name: str
-    when: str
-    input: Value = field(default_factory=dict)
-    version: int = 0
-    zone: str = "UTC"
-    overlap: Overlap = "skip"
-    start_at: int = 0
-    end_at: int = 0
-    catch_up_ms: int = 0
+    name: Public[str]
+    when: Public[str]
+    input: Secret[Value] = field(default_factory=dict)
+    version: Public[int] = 0
+    zone: Public[str] = "UTC"
+    overlap: Public[Overlap] = "skip"
+    start_at: Public[int] = 0
+    end_at: Public[int] = 0
+    catch_up_ms: Public[int] = 0
 
     def plain(self) -> dict[str, Any]:
         """Return the fields as a map."""
@@ -218,22 +220,22 @@ class QueueView:
     Up to ``rate`` calls begin in any ``per_ms`` milliseconds. One that is not ``declared`` begins nothing.
     """
 
-    name: str
-    concurrency: int | None = None
-    rate: int | None = None
-    per_ms: int = 1_000
-    per_key: int | None = None
-    running: int = 0
-    waiting: int = 0
-    declared: bool = True
+    name: Public[str]
+    concurrency: Public[int | None] = None
+    rate: Public[int | None] = None
+    per_ms: Public[int] = 1_000
+    per_key: Public[int | None] = None
+    running: Public[int] = 0
+    waiting: Public[int] = 0
+    declared: Public[bool] = True
 
 
 @dataclass(frozen=True, slots=True)
 class RecentView:
     """A run of a schedule."""
 
-    id: str
-    status: str
+    id: Public[str]
+    status: Public[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,19 +248,19 @@ class ScheduleView:
     has the seven ``recent`` runs of each, the newest last.
     """
 
-    id: str
-    spec: SpecView
-    revision: int
-    next_at: int = 0
-    paused: bool = False
-    reason: str = ""
-    current: str = ""
-    waiting_at: int = 0
-    last_at: int = 0
-    fired: int = 0
-    left_out: int = 0
-    missed: int = 0
-    recent: list[RecentView] = field(default_factory=list, compare=False)
+    id: Public[str]
+    spec: Public[SpecView]
+    revision: Public[int]
+    next_at: Public[int] = 0
+    paused: Public[bool] = False
+    reason: Secret[str] = ""
+    current: Public[str] = ""
+    waiting_at: Public[int] = 0
+    last_at: Public[int] = 0
+    fired: Public[int] = 0
+    left_out: Public[int] = 0
+    missed: Public[int] = 0
+    recent: Public[list[RecentView]] = field(default_factory=list, compare=False)
 
     def plain(self) -> dict[str, Any]:
         """Return the fields as maps."""
@@ -278,18 +280,18 @@ class HistoryView:
     group keeps them; an export holds only those.
     """
 
-    run_id: str
-    name: str
-    version: int
-    meaning_hash: str
-    node: int
-    events: list[bytes]
-    times: list[int]
-    sha256: str
-    kind: str = ""
-    source: str = ""
-    ir: bytes = b""
-    stored: list[bytes] = field(default_factory=list)
+    run_id: Public[str]
+    name: Public[str]
+    version: Public[int]
+    meaning_hash: Public[str]
+    node: Public[int]
+    events: Secret[list[bytes]]
+    times: Public[list[int]]
+    sha256: Secret[str]
+    kind: Public[str] = ""
+    source: Public[str] = ""
+    ir: Public[bytes] = b""
+    stored: Secret[list[bytes]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,17 +303,17 @@ class DefinitionView:
     is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed.
     """
 
-    name: str
-    version: int
-    kind: str
-    meaning_hash: str
-    new: bool = False
-    state: str = "active"
-    percent: int = 100
-    at: int = 0
-    by: str = ""
-    note: str = ""
-    check: str = ""
+    name: Public[str]
+    version: Public[int]
+    kind: Public[str]
+    meaning_hash: Public[str]
+    new: Public[bool] = False
+    state: Public[str] = "active"
+    percent: Public[int] = 100
+    at: Public[int] = 0
+    by: Public[str] = ""
+    note: Public[str] = ""
+    check: Secret[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,27 +330,27 @@ class NodeView:
     function differs, where it has other code than was deployed.
     """
 
-    id: int
-    name: str
-    address: str
-    http: str
-    alive: bool
-    this: bool
-    role: str
-    groups: list[int]
-    owned_runs: int = 0
-    clock_offset_ms: int = 0
-    leaving: bool = False
-    zone: str = ""
-    release: str = ""
-    wrong_clock_ms: int = 0
-    disk_free: int = 0
-    disk_size: int = 0
-    certificate_until: int = 0
-    authority_until: int = 0
-    in_memory: bool = False
-    stopped: bool = False
-    gaps: list[str] = field(default_factory=list)
+    id: Public[int]
+    name: Public[str]
+    address: Public[str]
+    http: Public[str]
+    alive: Public[bool]
+    this: Public[bool]
+    role: Public[str]
+    groups: Public[list[int]]
+    owned_runs: Public[int] = 0
+    clock_offset_ms: Public[int] = 0
+    leaving: Public[bool] = False
+    zone: Public[str] = ""
+    release: Public[str] = ""
+    wrong_clock_ms: Public[int] = 0
+    disk_free: Public[int] = 0
+    disk_size: Public[int] = 0
+    certificate_until: Public[int] = 0
+    authority_until: Public[int] = 0
+    in_memory: Public[bool] = False
+    stopped: Public[bool] = False
+    gaps: Public[list[str]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,19 +363,19 @@ class GroupView:
     each of the members and then of the learners lacks, as the leader knows it; empty if it does not answer.
     """
 
-    id: int
-    members: list[int]
-    learners: list[int]
-    leader: int
-    term: int
-    commit: int
-    applied: int
-    member: bool
-    live_runs: int = 0
-    meant: list[int] = field(default_factory=list)
-    parked_runs: int = 0
-    difference: str = ""
-    behind: list[int] = field(default_factory=list)
+    id: Public[int]
+    members: Public[list[int]]
+    learners: Public[list[int]]
+    leader: Public[int]
+    term: Public[int]
+    commit: Public[int]
+    applied: Public[int]
+    member: Public[bool]
+    live_runs: Public[int] = 0
+    meant: Public[list[int]] = field(default_factory=list)
+    parked_runs: Public[int] = 0
+    difference: Public[str] = ""
+    behind: Public[list[int]] = field(default_factory=list)
 
 
 Severity: TypeAlias = Literal["error", "warning", "note"]
@@ -388,12 +390,12 @@ class WarningView:
     ``group`` is what it is about, if that is one.
     """
 
-    code: str
-    severity: Severity
-    text: str
-    hint: str = ""
-    node: int | None = None
-    group: int | None = None
+    code: Public[str]
+    severity: Public[Severity]
+    text: Public[str]
+    hint: Public[str] = ""
+    node: Public[int | None] = None
+    group: Public[int | None] = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,42 +408,42 @@ class ClusterView:
     reads one.
     """
 
-    cluster: str
-    node: int
-    name: str
-    data: str
-    groups: list[GroupView]
-    nodes: list[NodeView]
-    definitions: int
-    warnings: list[WarningView] = field(default_factory=list)
-    waiting: str = ""
-    plan: str = ""
-    format: int = 1
-    upgrade: str = ""
+    cluster: Public[str]
+    node: Public[int]
+    name: Public[str]
+    data: Public[str]
+    groups: Public[list[GroupView]]
+    nodes: Public[list[NodeView]]
+    definitions: Public[int]
+    warnings: Public[list[WarningView]] = field(default_factory=list)
+    waiting: Public[str] = ""
+    plan: Public[str] = ""
+    format: Public[int] = 1
+    upgrade: Public[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenView:
     """A token without its secret. ``state`` is valid, expired or revoked; times are milliseconds since 1970."""
 
-    id: str
-    name: str
-    scopes: list[str]
-    created_at: int
-    expires_at: int
-    state: str
+    id: Public[str]
+    name: Public[str]
+    scopes: Public[list[str]]
+    created_at: Public[int]
+    expires_at: Public[int]
+    state: Public[str]
 
 
 @dataclass(frozen=True, slots=True)
 class CountView:
     """A number of runs, and what they have in common; what they were not counted by is empty."""
 
-    runs: int
-    status: str = ""
-    workflow: str = ""
-    step: str = ""
-    version: int = 0
-    line: int = 0
+    runs: Public[int]
+    status: Public[str] = ""
+    workflow: Public[str] = ""
+    step: Public[str] = ""
+    version: Public[int] = 0
+    line: Public[int] = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -453,17 +455,17 @@ class CauseView:
     ``due`` are those of the first of the ``examples``.
     """
 
-    kind: str
-    workflow: str
-    version: int
-    step: str
-    error: str
-    runs: int
-    examples: list[str]
-    since: int
-    where: str
-    message: str = ""
-    due: int = 0
+    kind: Public[str]
+    workflow: Public[str]
+    version: Public[int]
+    step: Public[str]
+    error: Public[str]
+    runs: Public[int]
+    examples: Public[list[str]]
+    since: Public[int]
+    where: Public[str]
+    message: Secret[str] = ""
+    due: Public[int] = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -473,9 +475,9 @@ class AttentionView:
     The runs of ``silent`` nodes that wait or keep failing are missing, until they have another owner.
     """
 
-    causes: list[CauseView]
-    more: bool = False
-    silent: list[int] = field(default_factory=list)
+    causes: Public[list[CauseView]]
+    more: Public[bool] = False
+    silent: Public[list[int]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -486,15 +488,15 @@ class WorkflowView:
     updates, and their components. ``picture`` is SVG without styles, and empty if the workflow cannot be drawn.
     """
 
-    name: str
-    version: int
-    kind: str
-    source: str
-    file: str
-    first_line: int
-    raises: list[str]
-    schemas: dict[str, Any]
-    picture: str
+    name: Public[str]
+    version: Public[int]
+    kind: Public[str]
+    source: Public[str]
+    file: Public[str]
+    first_line: Public[int]
+    raises: Public[list[str]]
+    schemas: Public[dict[str, Any]]
+    picture: Public[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -504,11 +506,11 @@ class BranchView:
     ``values`` are its variables as texts; those of a branch only if the workflow itself has other ones.
     """
 
-    name: str
-    place: str
-    asks: str
-    values: dict[str, str]
-    changed: list[str]
+    name: Public[str]
+    place: Public[str]
+    asks: Public[str]
+    values: Secret[dict[str, str]]
+    changed: Secret[list[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -519,13 +521,13 @@ class StopView:
     often it failed, and how many attempts were repeated.
     """
 
-    position: int
-    at: int
-    title: str
-    detail: str
-    mark: str
-    branches: list[BranchView]
-    steps: dict[str, list[int]]
+    position: Public[int]
+    at: Public[int]
+    title: Public[str]
+    detail: Secret[str]
+    mark: Public[str]
+    branches: Public[list[BranchView]]
+    steps: Public[dict[str, list[int]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -536,14 +538,14 @@ class LaneView:
     ``o`` done, ``r`` to be repeated, ``x`` failed. ``labels`` are the first values of a checkpoint, by position.
     """
 
-    name: str
-    kind: str
-    place: str
-    first: int
-    last: int
-    columns: str
-    summary: str
-    labels: dict[str, str]
+    name: Public[str]
+    kind: Public[str]
+    place: Public[str]
+    first: Public[int]
+    last: Public[int]
+    columns: Public[str]
+    summary: Public[str]
+    labels: Secret[dict[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,12 +556,12 @@ class ReplayView:
     ``failures`` are the first positions that have a mark. ``problem`` says why places and values are missing, if they are.
     """
 
-    run: str
-    generation: int
-    events: int
-    workflow: WorkflowView
-    stops: list[StopView]
-    lanes: list[LaneView]
-    reached: dict[str, int]
-    failures: list[int]
-    problem: str = ""
+    run: Public[str]
+    generation: Public[int]
+    events: Public[int]
+    workflow: Public[WorkflowView]
+    stops: Public[list[StopView]]
+    lanes: Public[list[LaneView]]
+    reached: Public[dict[str, int]]
+    failures: Public[list[int]]
+    problem: Secret[str] = ""
