@@ -7,6 +7,7 @@ kept apart for the checkers. Never rolls dice: whoever simulates says what break
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import StorageFailed
@@ -16,7 +17,7 @@ from raftoral.storage import records
 from raftoral.storage.memory import MemoryBatch, MemoryDisk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftoral.storage.disk import Batch
 
@@ -74,6 +75,7 @@ class SimDisk(MemoryDisk):
         self.promised: dict[int, Promised] = {}
         self.flipped: dict[bytes, bytes] = {}
         """Damaged keys, with the value that is damaged."""
+        self._before_flip: dict[bytes, bytes] = {}
         self.fails_after_taking = False
         """Whether a failing sync leaves its batch where a crash may or may not keep it."""
         self.failures = 0
@@ -143,6 +145,8 @@ class SimDisk(MemoryDisk):
     def flip(self, key: bytes, bit: int) -> None:
         """Damage the value of ``key``."""
         value = bytearray(self.pairs.get(key) or b"")
+        if key not in self.damaged():
+            self._before_flip[key] = bytes(value)
         value[bit // 8 % len(value)] ^= 1 << bit % 8
         self.pairs.put(key, bytes(value))
         self.flipped[key] = bytes(value)
@@ -150,6 +154,18 @@ class SimDisk(MemoryDisk):
     def damaged(self) -> list[bytes]:
         """Return the keys that still hold damage."""
         return [key for key, value in self.flipped.items() if self.pairs.get(key) == value]
+
+    @contextmanager
+    def intact(self) -> Iterator[None]:
+        """Undo the flipped bits while a checker reads; any other damage stays."""
+        damaged = self.damaged()
+        for key in damaged:
+            self.pairs.put(key, self._before_flip[key])
+        try:
+            yield
+        finally:
+            for key in damaged:
+                self.pairs.put(key, self.flipped[key])
 
     def cold_records(self) -> list[bytes]:
         """Return the keys of all log records but each group's newest."""

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftoral.errors import CorruptionError
 from raftoral.ids import Index, NodeId, Term
+from tests.sim.disk import SimDisk
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -19,7 +21,6 @@ if TYPE_CHECKING:
     from raftoral.groups.group import Group
     from raftoral.ids import GroupId
     from raftoral.raft.messages import ConfState
-    from tests.sim.disk import SimDisk
 
 ELECTION_SAFETY: Final = "at most one node leads a term"
 LOG_MATCHING: Final = "logs that agree at a place agree everywhere before it"
@@ -102,9 +103,18 @@ class Evidence:
 
 
 def has(group: Group, index: Index, term: Term) -> bool:
-    """Tell whether a log has that entry, or had it before it was compacted."""
+    """Return whether a log has that entry, or had it before it was compacted.
+
+    An entry with a flipped bit counts as it was written: finding the damage is the node's job.
+    """
     log = group.raw._core.log  # the watcher looks inside
-    return index < log.first_index() or log.matches(index, term)
+    try:
+        return index < log.first_index() or log.matches(index, term)
+    except CorruptionError:
+        disk = group.store.log._disk
+        assert isinstance(disk, SimDisk)
+        with disk.intact():
+            return log.matches(index, term)
 
 
 def conf_at(confs: Mapping[Index, ConfState], index: Index) -> ConfState | None:

@@ -164,8 +164,13 @@ class Soak:
         self.finish()
 
     def _run(self, seed: int, on_minute: Callable[[float], None]) -> Report:
-        with quiet():
-            report = self.layer.cluster(seed, self.options).run(on_minute)
+        try:
+            with quiet():
+                report = self.layer.cluster(seed, self.options).run(on_minute)
+        except BaseException as error:  # Also Ctrl-C, which is how a seed that hangs is found.
+            self.say(f"EXCEPTION {error!r}")
+            self.say(f"seed {seed}: {self._command(seed)}")
+            raise
         self.totals.add(report)
         if report.violation is not None:
             self.say(f"VIOLATION {report.violation}")
@@ -221,7 +226,11 @@ def hunt(
     began = perf_counter()
     with quiet(), planted(mutant):
         for seed in seeds:
-            violation = layer.cluster(seed, Options(seconds=seconds)).run().violation
+            try:
+                violation = layer.cluster(seed, Options(seconds=seconds)).run().violation
+            except BaseException as error:
+                error.add_note(f"seed {seed}, layer {layer.name}, planted: {mutant.name}")
+                raise
             if violation is not None:
                 return Hunt(mutant, seed, perf_counter() - began, violation)
     return Hunt(mutant, None, perf_counter() - began, "")

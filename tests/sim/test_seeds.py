@@ -7,7 +7,10 @@ import sys
 
 import pytest
 
+from raftoral.errors import CorruptionError
 from tests.sim.cluster import Cluster, Options
+from tests.sim.evidence import has
+from tests.sim.faults import CALM
 from tests.sim.soak import Soak, quiet
 
 SHORT = Options(seconds=12.0)
@@ -56,3 +59,43 @@ def test_a_failure_names_its_sentence_and_its_seed(monkeypatch: pytest.MonkeyPat
     assert lines[0] == "VIOLATION this holds: not"
     assert lines[1].endswith("make sim SEED=7")
     assert lines[-1].endswith("1 violations")
+
+
+def test_an_exception_names_its_seed(monkeypatch):
+    """Whatever ends a soak, the command that repeats it is printed."""
+    lines = []
+    monkeypatch.setattr(Cluster, "_compare", lambda self: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        Soak(Options(), lines.append).many(7, minutes=1)
+    assert lines[0].startswith("EXCEPTION ZeroDivisionError")
+    assert lines[1] == "seed 7: make sim SEED=7"
+
+
+def test_a_checker_reads_an_entry_as_it_was_before_its_bit_flipped():
+    """The check neither fails nor passes because of the flip, and other damage still raises."""
+    cluster = Cluster(1, Options(nodes=3, groups=1))
+    for node in cluster.nodes.values():
+        node.start()
+    cluster.faults = cluster.network.faults = CALM
+    for client in cluster.clients:
+        client.begin()
+    with quiet():
+        cluster.events.run(5.0)
+    node = cluster.nodes[1]
+    group = node.member(0)
+    key = node.disk.cold_records()[-1]
+    index = int.from_bytes(key[5:], "big")
+    term = group.store.term(index)
+    stored, log = group.store.log, group.raw._core.log
+    stored._recent, stored._recent_first = [], stored.last + 1
+    log._kept, log._kept_first = [], log.last + 1
+    node.disk.flip(key, 40)
+    assert has(group, index, term)
+    assert not has(group, index, term + 1)
+    assert node.disk.damaged() == [key]
+    node.disk.flipped.clear()
+    with pytest.raises(CorruptionError):
+        has(group, index, term)
+    for node in cluster.nodes.values():
+        node.process.loop.die()
+        node.process.loop.bury()
