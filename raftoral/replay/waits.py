@@ -74,7 +74,7 @@ class ComputeWait:
         self.attempt += more
         self.lost += more
         self.owners_lost = owners
-        self.unsure = self.unsure or bool(owners)
+        self.unsure = self.unsure or more > 0
 
 
 @dataclass(slots=True)

@@ -12,12 +12,15 @@ from raftoral.errors import NonDeterminismError
 from raftoral.ids import Millis
 from raftoral.lang.primitives import text
 from raftoral.replay.divergence import compare, explain, render
+from raftoral.replay.effects.sagas import OUTCOME
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
     AttemptFailed,
+    ChildEnded,
     Event,
     Remembered,
+    RunEnded,
     encode,
 )
 from raftoral.replay.steps import recorded_steps
@@ -36,6 +39,7 @@ if TYPE_CHECKING:
     from raftoral.testing.running import Mocks, Tests
     from raftoral.testing.trials import Verdict
     from raftoral.testing.world import World
+    from raftoral.values import Value
 
 R = TypeVar("R")
 
@@ -48,7 +52,8 @@ def crash_at_every_event(
     The arguments are those of `run`. `AssertionError` names the crash after which the run had another
     result or history, with the table of both. An attempt that is lost and made again ends when it would
     have ended, so that the branches of a run keep their order; only its number is another one. What may be attempted once only and is crashed in the
-    attempt ends in ``Interrupted`` by its own promise, which is no difference.
+    attempt ends in ``Interrupted`` by its own promise, which is no difference. Nor is it one that a
+    saga checks the outcome of a lost attempt, if the run ends the same.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
     settled: list[tuple[str, Event]] = []
@@ -86,7 +91,7 @@ def _apart(whole: Verdict, other: Verdict) -> str:
     if comparable(other.events) == comparable(whole.events):
         times = [text(span_of(one.elapsed)) for one in (whole, other)]
         return "" if times[0] == times[1] else "  it takes {} without it, {} with it".format(*times)
-    if _was_interrupted(whole.events, other.events):
+    if _is_excused(whole.events, other.events):
         return ""
     return _told(whole.events, other.events)
 
@@ -146,22 +151,49 @@ def comparable(events: Iterable[Event]) -> list[bytes]:
 
 
 def uncounted(event: Event) -> Event:
-    """Return an event without the number of its attempt, and without the pause that depends on it.
+    """Return an event without the traces of an attempt that was lost with its owner.
 
-    An attempt that was lost with its owner counts.
+    Such an attempt raises the number of the next, changes the backoff, and marks the outcome of a
+    later failure as unknown, also where the failure reaches a parent or ends the run.
     """
     match event:
-        case ActivityEnded():
+        case ActivityEnded(ok=True):
             return event._replace(attempts=0)
+        case ActivityEnded():
+            return event._replace(attempts=0, value=_unmarked(event.value))
         case AttemptFailed():
-            # It is unknown whether the lost attempt did its work, and the failure says so.
-            name, message, details, *line = event.error
-            if isinstance(details, dict):
-                details = {key: value for key, value in details.items() if key != "outcome"}
-            error = [name, message, details, *line]
+            error = [_unmarked(each) for each in event.error]
             return event._replace(attempt=0, lost=0, next_at=Millis(0), error=error)
+        case ChildEnded(ok=False):
+            return event._replace(value=_unmarked(event.value))
+        case RunEnded() if event.status != "completed":
+            return event._replace(value=_unmarked(event.value))
         case _:
             return event
+
+
+def _unmarked(part: Value) -> Value:
+    """Return a failure, or a part of one, without the marks of unknown outcomes in it and its causes."""
+    if isinstance(part, list):
+        return [_unmarked(each) for each in part]
+    if isinstance(part, dict):
+        return {k: _unmarked(v) for k, v in part.items() if (k, v) != ("outcome", "unknown")}
+    return part
+
+
+def _is_excused(whole: Sequence[Event], other: Sequence[Event]) -> bool:
+    """Return whether the histories differ in a way that the engine promises after a crash."""
+    return _was_interrupted(whole, other) or _resolved_a_doubt(whole, other)
+
+
+def _resolved_a_doubt(whole: Sequence[Event], other: Sequence[Event]) -> bool:
+    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same."""
+
+    def checked(events: Sequence[Event]) -> set[str]:
+        return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
+
+    more = checked(other) - checked(whole)
+    return bool(more) and comparable(whole[-1:]) == comparable(other[-1:])
 
 
 def _was_interrupted(whole: Sequence[Event], other: Sequence[Event]) -> bool:
@@ -179,19 +211,20 @@ def _was_interrupted(whole: Sequence[Event], other: Sequence[Event]) -> bool:
 
 def _require_same(whole: Tested[Any], other: Tested[Any], where: str) -> None:
     same = comparable(whole.events) == comparable(other.events)
-    if same or _was_interrupted(whole.events, other.events):
+    if same or _is_excused(whole.events, other.events):
         return
     found = _told(whole.events, other.events)
     raise AssertionError(f"after a crash {where}, run {RUN} had another history\n{found}")
 
 
-def _told(mine: Sequence[Event], theirs: Sequence[Event]) -> str:
-    found = compare(recorded_steps(mine), recorded_steps(theirs))
+def _told(whole: Sequence[Event], other: Sequence[Event]) -> str:
+    """Describe the first difference that counts."""
+    found = compare(recorded_steps(whole), recorded_steps(other))
     if found is not None:
         return "\n".join(render(found))
-    at = next(
-        (n for n, pair in enumerate(zip(mine, theirs, strict=False)) if pair[0] != pair[1]), -1
-    )
-    if at < 0:
-        return f"  {len(mine)} events without the crash, {len(theirs)} with it"
-    return f"  without it: {describe(mine[at])}\n  with it:    {describe(theirs[at])}"
+    mine, theirs = ([e for e in each if not isinstance(e, Remembered)] for each in (whole, other))
+    for one, two in zip(mine, theirs, strict=False):
+        if comparable([one]) != comparable([two]):
+            shown = describe if describe(uncounted(one)) != describe(uncounted(two)) else repr
+            return f"  without it: {shown(one)}\n  with it:    {shown(two)}"
+    return f"  {len(mine)} events without the crash, {len(theirs)} with it"

@@ -53,7 +53,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
 from raftoral.replay.effects import Span, Workflow, as_span
-from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.failures import as_error, failure_of, outcome_unknown
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
@@ -171,6 +171,7 @@ class World:
         self._crashing: bool | None = None
         self._parts_told: list[tuple[str, str, RaftoralError | None]] = []
         self._lost: dict[tuple[RunId, str], Millis] = {}
+        self._rejoins = False
         self._crashes = 0
         self.propose(commands.OwnSlots(b"\xff" * (SLOTS // 8)))
         self.propose(commands.Publish(_NODE, "world"))
@@ -382,6 +383,8 @@ class World:
                 f"`{wait.path}` of run {run.id} failed {ATTEMPTS_MAX:,} times: have its mock succeed "
                 "some time, or give it a `retry` with fewer attempts"
             )
+        if self._rejoins and wait.effect.options.outcome_of is None:
+            wait.unsure = outcome_unknown(wait.failure)  # This attempt reports for the lost one.
         pulse = Pulse(last_heartbeat=wait.last_heartbeat)
         known = pulse.told
         context = live.core.context(wait, pulse)
@@ -605,8 +608,10 @@ class World:
         """Lose all that a killed process loses: generators, and attempts under way.
 
         With ``rejoin`` an attempt that is made again ends when the lost one would have ended, as if
-        it had found the work of that one going on; otherwise it takes its whole time again.
+        it had found the work of that one going on, and its outcome is that of both; otherwise it
+        takes its whole time again.
         """
+        self._rejoins = rejoin
         self._lost = {
             (run_id, path): each.began_at
             for run_id, live in self._live.items()

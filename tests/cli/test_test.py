@@ -218,6 +218,14 @@ def test_a_crash_behind_each_event_changes_nothing(capsys: Capture) -> None:
     assert shown.err == "4 files: 6 tests passed, 79 runs with a crash\n"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("mode", [["--crash", "every"], ["--faults", "each"]])
+def test_all_shipped_examples_pass_with_crashes_and_faults(capsys, mode):
+    """Both documented modes accept every example."""
+    assert main(["test", str(PATTERNS.parent), *mode]) == 0
+    assert "FAILED" not in capsys.readouterr().out
+
+
 def test_mocks_and_work_survive_a_crash(folder: Path, capsys: Capture) -> None:
     """An attempt that is made again gets the answer that it had, when it would have had it."""
     (folder / "a.rwf").write_text(DOUBLE)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from raftoral.codec import pack
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.replay.effects import Compute, Flow, Race, Sleep, workflow
+from raftoral.replay.effects import CallWorkflow, Compute, Flow, Race, Saga, Sleep, workflow
+from raftoral.replay.history import ActivityEnded
 from raftoral.testing import InTurn, Request, Signal, Takes, crash_at_every_event, run_twice, rwf
+from raftoral.testing.crashing import _told
 from tests.testing import flows
 from tests.testing.test_running import MOCKS, WORKFLOWS
 
@@ -64,6 +67,52 @@ def test_a_failing_run_fails_in_the_same_way_after_any_crash() -> None:
     tested = crash_at_every_event(flows.order, "o-1", mocks={flows.charge: WorkflowFailed("Broke")})
     with pytest.raises(WorkflowFailed, match="Broke"):
         tested.result  # noqa: B018
+
+
+def test_a_lost_attempt_before_a_failure_is_no_difference():
+    """Not in the failures of step, child and run, and not in a saga."""
+
+    def booking():
+        yield from Compute("seat", flows.plain, "seat").compensate(flows.plain, "release")
+
+    @workflow("plain_kid", version=1)
+    def plain_kid():
+        yield from Compute("seat", flows.plain, "seat").retry(2)
+
+    @workflow("saga_kid", version=1)
+    def saga_kid():
+        yield from Saga(booking())
+
+    @workflow("parent", version=1)
+    def parent(kid: str):
+        yield from CallWorkflow("kid", kid)
+
+    mocks = {flows.plain: Takes("1s", WorkflowFailed("Unavailable"))}
+    kids = [plain_kid, saga_kid]
+    runs = [crash_at_every_event(kid, mocks=mocks) for kid in kids]
+    runs += [crash_at_every_event(parent, kid.name, mocks=mocks, children=kids) for kid in kids]
+    assert [run.events[-1].status for run in runs] == ["failed"] * 4
+
+
+def test_a_saga_that_checks_a_lost_and_cancelled_attempt_is_no_difference():
+    """The step may have worked, so it is attempted again and compensated; the run ends the same."""
+
+    def booking():
+        yield from Sleep("10m")
+        yield from Compute("seat", flows.plain, "seat").compensate(flows.plain, "release")
+
+    @workflow("impatient", version=1)
+    def impatient():
+        return (yield from Race("r", Saga(booking()), Sleep("30m"))).index
+
+    assert crash_at_every_event(impatient, mocks={flows.plain: Takes("1h", "X")}).result == 1
+
+
+def test_the_report_shows_the_difference_that_counted():
+    """Not the first one, if that is only the number of an attempt."""
+    first, second = (ActivityEnded(path, pack(["f", [], {}]), True, 1, 1) for path in "ab")
+    report = _told([first, second], [first._replace(attempts=2), second._replace(value=2)])
+    assert [line.split()[3] for line in report.splitlines()] == ["b", "b"]
 
 
 def test_state_that_outlives_a_run_is_found() -> None:
