@@ -35,6 +35,10 @@ if TYPE_CHECKING:
 
 VALUE_BYTES_MAX: Final = 256 * 1024
 DEPTH_MAX: Final = 64
+VALUE_DEPTH_MAX: Final = DEPTH_MAX - 1
+"""How deep an application's value may be nested: the event that holds it is one level."""
+MESSAGE_DEPTH_MAX: Final = DEPTH_MAX + 16
+"""The limit for requests and responses, which wrap stored values in records of their own."""
 ITEMS_MAX: Final = 100_000
 MEDIA_TYPE: Final = "application/msgpack"
 """What HTTP calls a body of such bytes."""
@@ -90,21 +94,28 @@ class _Unfit(Exception):
         self.place: list[str | int] = []
 
 
+class _TooDeep(_Unfit):
+    """Nesting beyond the limit, which only the outermost call knows."""
+
+
 def pack(
     value: object,
     *,
     floats: bool = False,
     bytes_max: int = VALUE_BYTES_MAX,
+    depth_max: int = DEPTH_MAX,
     names: Sequence[str] = (),
 ) -> bytes:
     """Return the canonical bytes of a value; ``floats`` allows finite floats in it.
 
     Raises `InvalidInput` for what no history can hold (a float, a set, an int beyond 64 bit, a
-    map whose keys are not text, nesting beyond 64, more than 100,000 items in one list), naming the
-    place, and `LimitExceeded` above 256 KiB. ``names`` are how the items of a list are called.
+    map whose keys are not text, nesting beyond ``depth_max``, more than 100,000 items in one list), naming
+    the place, and `LimitExceeded` above 256 KiB. ``names`` are how the items of a list are called.
     """
     try:
-        data = cast("bytes", _pack(_canonical(value, 0, floats)))
+        data = cast("bytes", _pack(_canonical(value, DEPTH_MAX - depth_max, floats)))
+    except _TooDeep as unfit:
+        raise InvalidInput(f"{_at(unfit.place, names)} {unfit} {depth_max} levels") from None
     except _Unfit as unfit:
         raise InvalidInput(f"{_at(unfit.place, names)} {unfit}") from None
     except UnicodeEncodeError as error:
@@ -119,15 +130,30 @@ def pack(
     return data
 
 
-def unpack(data: bytes) -> Value:
+def pack_value(value: object, *, floats: bool = True) -> bytes:
+    """Return `pack` of a value that an event is to hold."""
+    return pack(value, floats=floats, depth_max=VALUE_DEPTH_MAX)
+
+
+def pack_message(message: object, bytes_max: int) -> bytes:
+    """Return `pack` of a request or a response, which has room for any stored value."""
+    return pack(message, floats=True, bytes_max=bytes_max, depth_max=MESSAGE_DEPTH_MAX)
+
+
+def unpack_message(data: bytes) -> Value:
+    """Return `unpack` of what `pack_message` wrote."""
+    return unpack(data, MESSAGE_DEPTH_MAX)
+
+
+def unpack(data: bytes, depth_max: int = DEPTH_MAX) -> Value:
     """Return the value of canonical bytes; `CorruptionError` for any others.
 
     Exactly what `pack` writes is read, with finite floats: no map key twice or out of order, no
     number, length or kind in another form than the one that `pack` chooses, nothing nested deeper
-    than 64. Callers bound ``data`` before.
+    than ``depth_max``. Callers bound ``data`` before.
     """
     value = unpack_trusted(data)
-    if not _is_canonical(value, data):
+    if not _is_canonical(value, data, depth_max):
         raise CorruptionError("these bytes hold no stored value: not in the canonical form")
     return value
 
@@ -159,13 +185,13 @@ def unpack_first(data: bytes, count: int) -> list[Any]:
     return [reader.unpack() for _ in range(count)]
 
 
-def _is_canonical(value: Any, data: bytes) -> bool:
+def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
     """Return whether ``data``, which was read as ``value``, is what `pack` makes of that."""
     try:
         if _MANY_FORMS.search(data) or (
-            len(data) > DEPTH_MAX and len(data.translate(None, _NO_CONTAINER)) > DEPTH_MAX
+            len(data) > depth_max and len(data.translate(None, _NO_CONTAINER)) > depth_max
         ):
-            value = _canonical(value, 0, floats=True)
+            value = _canonical(value, DEPTH_MAX - depth_max, floats=True)
         # Without such bytes there is nothing to sort, and nothing that cannot be stored.
         return bool(msgpack.packb(value) == data)
     except (_Unfit, UnicodeEncodeError):
@@ -189,7 +215,7 @@ def _canonical(value: Any, depth: int, floats: bool) -> Any:
         return value
     if kind is list or kind is tuple or kind is dict:
         if depth >= DEPTH_MAX:
-            raise _Unfit(f"is nested deeper than {DEPTH_MAX} levels")
+            raise _TooDeep("is nested deeper than")
         if len(value) > ITEMS_MAX:
             raise _Unfit(f"has {len(value):,} items; one list or map may have {ITEMS_MAX:,}")
         inside = _canonical_map if kind is dict else _canonical_list

@@ -24,7 +24,7 @@ from raftoral.api.endpoints import Endpoint, Segments, check_query, optional_num
 from raftoral.api.failures import answer_for, refusal
 from raftoral.api.guard import Guard
 from raftoral.api.streams import Message, streamed
-from raftoral.codec import MEDIA_TYPE, pack
+from raftoral.codec import MEDIA_TYPE, pack_message
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError
 from raftoral.registry.interceptors import incoming
@@ -163,7 +163,7 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
             return answer
         status = 503 if isinstance(answer, bodies.Health) and not answer.ok else 200
         if bodies.is_exact(request, "accept"):
-            data = pack(to_plain(answer), floats=True, bytes_max=sys.maxsize)
+            data = pack_message(to_plain(answer), sys.maxsize)
             return Response(data, status, media_type=MEDIA_TYPE)
         return Response(to_json(answer), status, media_type="application/json")
     except asyncio.CancelledError:

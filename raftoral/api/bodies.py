@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar, cast
 
 from raftoral.api.guard import BODY_BYTES_MAX, too_large
-from raftoral.codec import MEDIA_TYPE, unpack
+from raftoral.codec import MEDIA_TYPE, unpack_message
 from raftoral.convert import from_json, from_plain
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
 
@@ -448,7 +448,7 @@ def is_exact(request: Request, header: str) -> bool:
 
 def _exact(data: bytes) -> Value:
     try:
-        return unpack(data)
+        return unpack_message(data)
     except CorruptionError as error:
         raise InvalidInput(str(error)) from None
 

@@ -19,6 +19,7 @@ from raftoral.api.roles import Startup, startup
 from raftoral.api.workers import SharedNode
 from raftoral.errors import NodeStopped, UsageError
 from raftoral.runtime.blocking import BlockingCalls, blocking
+from raftoral.runtime.execution.threads import loop_in_thread
 from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
@@ -145,11 +146,7 @@ class BlockingNode(BlockingCalls):
         return self._starting.setdefault(os.getpid(), threading.Lock())
 
     def _begin(self) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(
-            target=self._loop.run_forever, name="raftoral-application", daemon=True
-        )
-        self._thread.start()
+        self._loop, self._thread = loop_in_thread("raftoral-application")
         try:
             asyncio.run_coroutine_threadsafe(self.node.start(), self._loop).result()
         except BaseException:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from starlette.responses import StreamingResponse
 
 from raftoral.api.failures import problem_of
-from raftoral.codec import pack
+from raftoral.codec import pack_message
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped
 
@@ -49,7 +49,7 @@ class Message(NamedTuple):
         return b"%sevent: %s\ndata: %s\n\n" % (
             mark.encode(),
             self.name.encode(),
-            b64encode(pack(to_plain(self.body), floats=True, bytes_max=sys.maxsize))
+            b64encode(pack_message(to_plain(self.body), sys.maxsize))
             if exact
             else to_json(self.body),
         )

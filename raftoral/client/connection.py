@@ -15,7 +15,7 @@ from urllib.parse import quote
 import httpx
 
 from raftoral.client.failures import error_of
-from raftoral.codec import MEDIA_TYPE, pack, unpack
+from raftoral.codec import MEDIA_TYPE, pack, pack_message, unpack_message
 from raftoral.convert import from_json, to_plain
 from raftoral.errors import (
     CorruptionError,
@@ -94,7 +94,7 @@ class Connection:
         self, method: str, path: str, body: object = None, *, extra_s: float = 0.0
     ) -> dict[str, Any]:
         """Return the answer to a request with a body (none: an empty object)."""
-        packed = pack(to_plain(body or {}), floats=True, bytes_max=_BODY_BYTES_MAX)
+        packed = pack_message(to_plain(body or {}), _BODY_BYTES_MAX)
         return await self._request(method, path, None, packed, extra_s)
 
     async def _request(
@@ -163,7 +163,7 @@ class Connection:
         try:
             data = await self._wire.read(response)
             exact = response.headers.get("content-type") == MEDIA_TYPE
-            answer = unpack(data) if exact else from_json(data)
+            answer = unpack_message(data) if exact else from_json(data)
         except httpx.TransportError as error:
             raise _problem(node, error) from None
         except (InvalidInput, CorruptionError):
@@ -348,7 +348,7 @@ async def _parsed(lines: AsyncIterator[str]) -> AsyncIterator[Event]:
             fields[name] = value.removeprefix(" ")
         elif "data" in fields:
             data = fields["data"]
-            body = from_json(data) if data.startswith("{") else unpack(b64decode(data))
+            body = from_json(data) if data.startswith("{") else unpack_message(b64decode(data))
             yield Event(fields.get("event", ""), cast("dict[str, Any]", body), fields.get("id", ""))
             fields = {}
         else:

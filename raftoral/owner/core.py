@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
 
-from raftoral.errors import LimitExceeded, RaftoralError
+from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
 from raftoral.machines import again, callbacks, owners, queued, runs
 from raftoral.machines.commands import SetAside, Settle
@@ -200,6 +200,18 @@ class AttemptHeld:
 
 
 @dataclass(frozen=True, slots=True)
+class StepRefused:
+    """This process cannot do the step at ``path``, for ``reason``; another one may.
+
+    It is no outcome of the step. ``ran`` says that the activity's code was called.
+    """
+
+    path: str
+    reason: str
+    ran: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class AttemptCut:
     """This node had to stop the attempt under way at ``path``, since its permit is not sure any more."""
 
@@ -258,6 +270,7 @@ Input: TypeAlias = (
     | HeartbeatTold
     | PartDone
     | AttemptHeld
+    | StepRefused
     | AttemptCut
     | QueueAnswered
     | TimeReached
@@ -320,6 +333,7 @@ class RunOwner:
         "_takers",
         "_taking",
         "_todo",
+        "_unable",
         "_unsent",
         "chain",
         "held",
@@ -366,6 +380,8 @@ class RunOwner:
         """The steps that want a permit from a queue, each with whether it has one."""
         self._claimed: dict[str, None] = {}
         """The steps that may be attempted once, by this owner, and were not begun."""
+        self._unable: dict[str, str] = {}
+        """The steps that this process cannot do, each with the reason."""
         self._caught_up: str | None = None
         """What the code set all cells for, by the last settlement that says so; see `Run.behind`."""
         self._losses: tuple[Millis, ...] | None = None
@@ -396,8 +412,7 @@ class RunOwner:
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
                     self._permits.pop(path, None)
-                    event = deciding.attempted(wait, outcome, self)
-                    self._answer(path, encode(event, floats=typed))
+                    self._answer(path, self._attempt_event(wait, outcome, typed=typed))
             case HeartbeatTold(path, details):
                 if path in self._attempts:
                     self._answer(path + BEAT, encode(HeartbeatNoted(path, details)))
@@ -412,6 +427,8 @@ class RunOwner:
                         self._permits.pop(path, None)
                     elif wait.effect.options.once:
                         self._claimed[path] = None
+            case StepRefused():
+                self._step_refused(happened)
             case AttemptCut(path):
                 self._permits.pop(path, None)
                 wait = self._attempts.pop(path)
@@ -443,6 +460,28 @@ class RunOwner:
                 self._reset()
             case _:
                 assert_never(happened)
+
+    def _step_refused(self, refusal: StepRefused) -> None:
+        path = refusal.path
+        wait = self._attempts.pop(path, None)
+        if wait is None:
+            return
+        self._permits.pop(path, None)
+        self._unable[path] = refusal.reason
+        self._todo[path] = None
+        if wait.effect.options.once and not refusal.ran:
+            # Its claim is recorded: without this the next owner would take the attempt as made.
+            self._answer(path, encode(deciding.not_made(wait, refusal.reason, self.now())))
+
+    def _attempt_event(
+        self, wait: ComputeWait, outcome: Value | BaseException, *, typed: bool
+    ) -> bytes:
+        """Return the event of an attempt that ended, also if its outcome only fits without the event."""
+        try:
+            return encode(deciding.attempted(wait, outcome, self), floats=typed)
+        except (InvalidInput, LimitExceeded) as unfit:
+            smaller = deciding.unstorable(wait, outcome, unfit)
+            return encode(deciding.attempted(wait, smaller, self))
 
     def look_at_all(self) -> None:
         """Have everything looked at that the run waits for."""
@@ -492,7 +531,7 @@ class RunOwner:
         try:
             failures = wait.attempt - wait.lost - 1
             event = encode(Remembered(wait.path, part, failures, value), floats=True)
-        except LimitExceeded as error:
+        except (InvalidInput, LimitExceeded) as error:
             self._parts[key] = error
             return
         refusal = self.no_room(len(event))
@@ -552,6 +591,7 @@ class RunOwner:
         self._parts.clear()
         self._takers.clear()
         self._claimed.clear()
+        self._unable.clear()
         self._attempts.clear()
         self._permits.clear()
         self._give_up()
@@ -587,6 +627,19 @@ class RunOwner:
                 del self._permits[path]
                 self._todo[path] = None
             return Ready(settle, self._flight.round, drop=drop) if settle or drop else NOTHING
+        ready = self._advance(replay)
+        return self._pass_on(replay) if self._unable and ready is NOTHING else ready
+
+    def _pass_on(self, replay: Replay) -> Ready:
+        """Hand the run over for a step that this process cannot do, once all else has come to rest."""
+        self._unable = {path: why for path, why in self._unable.items() if path in replay.waits}
+        if not self._unable or self._permits or not self.idle():
+            return NOTHING
+        self.leaving = True
+        return Ready(hand_over=next(iter(self._unable.values())))
+
+    def _advance(self, replay: Replay) -> Ready:
+        """Return what to do for a run whose code can continue here."""
         tail = self._unsent or replay.yielded or self._is_behind()
         if not (self._todo or replay.changed or self._takers or tail or self._parts):
             return NOTHING
@@ -713,7 +766,7 @@ class RunOwner:
         match decision:
             case deciding.Begin() | deciding.Enqueue() | deciding.Settle(AttemptClaimed()) if (
                 self.held and path not in self._claimed
-            ):
+            ) or path in self._unable:
                 pass  # The next owner begins it; but what this one claimed no other may begin.
             case deciding.Settle(_, takes=True):
                 self._takers[path] = None

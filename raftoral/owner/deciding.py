@@ -5,6 +5,7 @@ Pure: the clock, chance, the mailboxes and what is under way are arguments; `raf
 
 from __future__ import annotations
 
+from contextvars import Context
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
@@ -269,6 +270,27 @@ def attempted(
     return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
 
 
+def unstorable(
+    wait: ComputeWait, outcome: Value | BaseException, unfit: RaftoralError
+) -> WorkflowFailed:
+    """Return the failure that is recorded in place of an outcome that no event can hold."""
+    if not isinstance(outcome, BaseException):
+        activity = wait.effect.call.activity
+        return WorkflowFailed("BadResult", f"the result of {activity} cannot be stored: {unfit}")
+    failure = recorded(outcome)
+    kept: dict[str, Any] = {"outcome": "unknown"} if outcome_unknown(failure) else {}
+    message = f"{failure[1]!s} (its fields are left out: {unfit})"
+    return WorkflowFailed(str(failure[0]), message, kept)
+
+
+def not_made(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
+    """Return the event that releases the claim of an attempt whose code never ran: no policy counts it."""
+    failure = failure_of(WorkflowFailed("NotStarted", reason))
+    if wait.unsure:
+        failure = still_unknown(failure, whatever=True)
+    return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
+
+
 def cut(wait: ComputeWait, now: Millis) -> AttemptFailed:
     """Return the event of an attempt that its node had to stop: no policy counts it."""
     failure: Failure = ["Interrupted", "its node could not renew its permit", {}]
@@ -340,7 +362,7 @@ def _answered(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     handler: Callable[[Any], Any] | None = wait.effect.handler
     try:
         given = from_plain(value, wait.effect.kind)
-        answer: Any = None if handler is None else to_plain(handler(given))
+        answer: Any = None if handler is None else to_plain(Context().run(handler, given))
     except (Exception, SystemExit) as error:
         return False, failure_of(error)
     return True, answer

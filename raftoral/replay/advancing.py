@@ -199,7 +199,7 @@ class Advancing:
         while self._ready and not self.ended:
             branch, error, value = self._ready.popleft()
             if not branch.ended:
-                self._advance(branch, error, value)
+                branch.variables.run(self._advance, branch, error, value)
 
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
         """Run one generator through what needs no answer until it blocks or ends."""
@@ -542,12 +542,14 @@ class Advancing:
         place = Scopes(inside).within(key, segment)
         scopes = Scopes(place, around.undo)
         scopes.is_bug = around.is_bug
-        branch = Branch(scopes, "/".join(place), join, index, depth=join.parent.depth + 1)
+        parent = join.parent
+        variables = parent.variables.copy()
+        branch = Branch(scopes, "/".join(place), join, index, parent.depth + 1, variables=variables)
         join.begin(branch)
         self._live_branches += 1
         self._told(branch, "begun")
         try:
-            flow = join.plan.makers[index]()
+            flow = variables.run(join.plan.makers[index])
             branch.generator = iter(Saga(flow)) if join.plan.mode == RACE else flow
         except Exception as error:
             branch.generator = _failing(error)
@@ -610,7 +612,9 @@ class Advancing:
         self._begin_undoing(branch, effect)
 
     def _begin_undoing(self, caller: Branch, step: TakeBack) -> None:
-        undoing = Branch(Scopes(), step.path, takes_back=step, caller=caller)
+        undoing = Branch(
+            Scopes(), step.path, takes_back=step, caller=caller, variables=caller.variables.copy()
+        )
         undoing.scopes.shield = 1
         undoing.generator = step.flow()
         self._undoing[step.path] = undoing

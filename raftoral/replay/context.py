@@ -6,9 +6,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.codec import pack, unpack
+from raftoral.codec import VALUE_DEPTH_MAX, pack, pack_value, unpack
 from raftoral.convert import to_plain
-from raftoral.errors import LimitExceeded, UsageError
+from raftoral.errors import InvalidInput, LimitExceeded, UsageError
 from raftoral.replay.history import PARTS_TO_REDO
 from raftoral.replay.memory import Memory
 
@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 
 DETAILS_BYTES_MAX: Final = 16 * 1024
 """The largest size of the details in one heartbeat: they may come to stand in a history."""
+
+DETAILS_DEPTH_MAX: Final = VALUE_DEPTH_MAX - 2
+"""They are recorded inside the details of a failure."""
 
 LAST_HEARTBEAT: Final = "last_heartbeat"
 """The name under which a failure's details keep the last heartbeat of its attempt."""
@@ -86,7 +89,9 @@ class ActivityContext:
         `LimitExceeded`; None keeps the ones before.
         """
         plain: Any = to_plain(details)
-        packed = b"" if plain is None else pack(plain, bytes_max=DETAILS_BYTES_MAX)
+        packed = b""
+        if plain is not None:
+            packed = pack(plain, bytes_max=DETAILS_BYTES_MAX, depth_max=DETAILS_DEPTH_MAX)
         self.pulse.beat(packed)
 
     def forget(self, part: str) -> None:
@@ -135,8 +140,8 @@ def for_next_attempt(failure: list[Value], told: bytes, context: ActivityContext
         return failure
     whole: list[Value] = [name, message, {**details, **more}, *where]
     try:
-        pack(whole)
-    except LimitExceeded:
+        pack_value(whole)
+    except (InvalidInput, LimitExceeded):
         return [name, f"{message!s} (its fields are left out: they are too large)", more, *where]
     return whole
 

@@ -264,7 +264,7 @@ class Replay(Advancing):
             self._drop(undoing.blocked.path)
             self._dropped.add(undoing.blocked.path)
         self.bugs.pop(undoing, None)
-        _close(undoing.generator)
+        _close_branch(undoing)
         self._finish(undoing, None, None)
         self._pump()
 
@@ -488,7 +488,7 @@ class Replay(Advancing):
             if branch.join is None or not branch.ended:
                 branches += getattr(branch.blocked, "branches", {}).values()
         for branch in reversed(branches):
-            _close(branch.generator)
+            _close_branch(branch)
 
     _handlers: ClassVar[dict[type[Event], Callable[[Any, Any, bytes], None]]] = {
         **dict.fromkeys(
@@ -525,6 +525,12 @@ class Replay(Advancing):
 def _loses(branch: Branch) -> bool:
     """Return whether a cancelled branch is one of a race."""
     return branch.join is not None and branch.join.plan.mode == RACE
+
+
+def _close_branch(branch: Branch) -> None:
+    """Close a branch in its own context, where its `finally` blocks expect to run."""
+    if _innermost(branch.generator) is not None:
+        branch.variables.run(_close, branch.generator)
 
 
 def _close(generator: Any) -> None:

@@ -8,6 +8,7 @@ which branches end is the order of the log, so every replica decides equally.
 from __future__ import annotations
 
 from collections import deque
+from contextvars import Context
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -46,7 +47,7 @@ class Branch:
     waits for; ``held`` what it does once its outbox is committed, in lockstep, and ``unset`` the cell that gets
     its value then. ``cancelling`` says
     that it was asked to stop, ``cancel_due`` that `Cancelled` meets it at its next effect. One that
-    ``takes_back`` a step does so for ``caller``.
+    ``takes_back`` a step does so for ``caller``. Its code runs in ``variables``, a context of its own.
     """
 
     scopes: Scopes
@@ -65,6 +66,7 @@ class Branch:
     blocked_since: int = 0
     takes_back: TakeBack | None = None
     caller: Branch | None = None
+    variables: Context = field(default_factory=Context)
 
 
 class Join:

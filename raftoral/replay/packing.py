@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
-from raftoral.codec import pack, unpack
+from raftoral.codec import pack, pack_value, unpack
 from raftoral.convert import (
     AS_STORED,
     BARE,
@@ -92,7 +92,7 @@ def result_bytes(activity: str, function: Callable[..., Any] | None, value: obje
     try:
         plain = to_plain(value)
         kind = result_type(function) if function is not None else Any
-        data = pack(plain, floats=mentions_float(kind))
+        data = pack_value(plain, floats=mentions_float(kind))
         if type(plain) not in AS_STORED:
             check_declared(value, kind)
             plain = unpack(data)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -38,10 +39,11 @@ from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.names import Names
 from raftoral.runtime.cluster.seeds import Seeds
 from raftoral.runtime.cluster.settling_in import deploy_all, settle_in, until_copied
-from raftoral.runtime.cluster.stopping import wind_down
+from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
 from raftoral.runtime.execution.port import GroupPort
+from raftoral.runtime.execution.threads import is_exiting
 from raftoral.runtime.monitoring.health import Told
 from raftoral.runtime.monitoring.state import (
     cluster_view,
@@ -551,14 +553,16 @@ class Engine:
     async def wind_down(self) -> None:
         """Let activities end and give the runs to other nodes; see `raftoral.runtime.cluster.stopping`.
 
-        Requests are answered meanwhile. What a lone node in memory does is lost in any case, so it waits for
-        nothing.
+        Requests are answered meanwhile. Activities that ignore their interruption are waited for, so that
+        no other process repeats them meanwhile; but not if they end with this process, or nothing can repeat them.
         """
         if not self.is_settled or self.failed.done() or self._manager is None:
             return
         topology = self.host.groups[MANAGEMENT].state
-        if self.config.in_memory and len([*management.nodes(topology)]) == 1:
+        is_lone = self.config.in_memory and len([*management.nodes(topology)]) == 1
+        if is_lone and not any(each.under_way() for each in self.executors.values()):
             return
+        linger_s = LINGER_S if is_lone or is_exiting() else math.inf
         self.is_settled, self.asking = False, "it stops, and gives its runs to other nodes"
         self._stops = True
         grace_s = self.config.stop_grace.total_seconds()
@@ -566,7 +570,12 @@ class Engine:
         try:
             self.services.conditions.tick()  # So the others do not take its silence for a failure.
             await wind_down(
-                self._manager, self.host, self.executors, self._attempts.interrupt, grace_s
+                self._manager,
+                self.host,
+                self.executors,
+                self._attempts.interrupt,
+                grace_s,
+                linger_s,
             )
         except StorageFailed as error:
             self._fail(error)

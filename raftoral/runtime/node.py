@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import threading
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -23,12 +23,14 @@ from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig
 from raftoral.runtime.engine import Engine
+from raftoral.runtime.execution.threads import loop_in_thread, run_apart
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.settings import HTTP, LISTEN, STOP_GRACE_S
 from raftoral.security.tls import TlsFiles
 
 if TYPE_CHECKING:
+    import threading
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
     from concurrent import futures
     from types import TracebackType
@@ -198,7 +200,8 @@ class Node(Calls):
             self._begin_anew()
         self._process = os.getpid()
         try:
-            await self._enter()
+            # The servers and tasks that start here outlive this call, and serve other callers.
+            await asyncio.create_task(self._enter(), context=Context())
         except BaseException:
             await self.stop()
             raise
@@ -214,14 +217,10 @@ class Node(Calls):
 
     async def _enter(self) -> None:
         """Take this node's place in the cluster; `_close` has to follow, also if this fails."""
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(
-            target=self._loop.run_forever, name="raftoral-node", daemon=True
-        )
-        self._thread.start()
+        self._loop, self._thread = loop_in_thread("raftoral-node")
         http = await self._serve()
         self._engine = await self._call(self._made(asyncio.get_running_loop(), http))
-        self._start = asyncio.run_coroutine_threadsafe(self._engine.start(), self._loop)
+        self._start = run_apart(self._engine.start(), self._loop)
         await asyncio.wrap_future(self._start)
 
     async def _serve(self) -> str:
@@ -387,4 +386,4 @@ class Node(Calls):
         if self._loop is None:
             work.close()
             raise NodeStopped("this node is not running")
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        return await asyncio.wrap_future(run_apart(work, self._loop))

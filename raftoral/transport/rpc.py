@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftoral import errors
-from raftoral.codec import pack, unpack
+from raftoral.codec import pack, pack_message, unpack, unpack_message
 from raftoral.errors import (
     CorruptionError,
     LimitExceeded,
@@ -89,9 +89,7 @@ class Rpc:
         request_id = self._last_id
         answer: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
         if not link.send(
-            frame_of(
-                Kind.REQUEST, request_id, method, pack(body, floats=True, bytes_max=CALL_BYTES_MAX)
-            )
+            frame_of(Kind.REQUEST, request_id, method, pack_message(body, CALL_BYTES_MAX))
         ):
             raise Unavailable(f"node {link.peer} takes no more calls just now; try again")
         link.flush()
@@ -111,7 +109,7 @@ class Rpc:
             raise _no_such_call(method)
         try:
             async with asyncio.timeout(timeout):
-                return unpack(pack(await served.handler(node, unpack(pack(body)))))
+                return _as_sent(await served.handler(node, _as_sent(body)))
         except TimeoutError:
             raise _no_answer(method, timeout) from None
 
@@ -125,7 +123,7 @@ class Rpc:
             answer.set_exception(_error_of(error))
             return
         try:
-            answer.set_result(unpack(value))
+            answer.set_result(unpack_message(value))
         except (CorruptionError, TypeError):
             raise PeerError("the peer sent an answer that holds no value") from None
 
@@ -133,7 +131,7 @@ class Rpc:
         """Serve a call in a task of its own, or refuse it at once."""
         request_id, name, data = fields_of(frame, int, str, bytes)
         try:
-            body = unpack(data)
+            body = unpack_message(data)
         except CorruptionError:
             raise PeerError("the peer sent a call that holds no value") from None
         method = self._methods.get(name)
@@ -186,12 +184,14 @@ class Rpc:
         link.flush()
 
 
+def _as_sent(message: Value) -> Value:
+    return unpack_message(pack_message(message, CALL_BYTES_MAX))
+
+
 def _reply_frame(request_id: int, outcome: Value | RaftoralError) -> Frame:
     if isinstance(outcome, RaftoralError):
         return frame_of(Kind.REPLY, request_id, None, _error_record(outcome))
-    return frame_of(
-        Kind.REPLY, request_id, pack(outcome, floats=True, bytes_max=CALL_BYTES_MAX), None
-    )
+    return frame_of(Kind.REPLY, request_id, pack_message(outcome, CALL_BYTES_MAX), None)
 
 
 def _no_such_call(method: str) -> UsageError:

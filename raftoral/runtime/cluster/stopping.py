@@ -25,6 +25,8 @@ log = logging.getLogger("raftoral.node")
 LOOK_EVERY_S: Final = 0.02
 HAND_OVER_WITHIN_S: Final = 0.5
 """How long other nodes have to begin to lead what this one led."""
+LINGER_S: Final = 1.0
+"""How long interrupted attempts have to clean up when the stop need not wait for their end."""
 
 
 async def wind_down(
@@ -33,11 +35,12 @@ async def wind_down(
     executors: Mapping[GroupId, Executor],
     interrupt: Callable[[Attempt], None],
     grace_s: float,
+    linger_s: float = math.inf,
 ) -> None:
     """Begin no attempts, and give all runs away; return once nothing is under way here.
 
-    Attempts have ``grace_s`` seconds to end, then each is interrupted. This waits also for those that go on
-    nevertheless: a plain activity in its thread, and an async one that does not let its `CancelledError` pass.
+    Attempts have ``grace_s`` seconds to end, then each is interrupted. This waits ``linger_s`` more for those
+    that go on nevertheless: a plain activity in its thread, and an async one that does not let its `CancelledError` pass.
     """
     manager.stops = True
     if count := len(_under_way(executors)):
@@ -57,7 +60,7 @@ async def wind_down(
         interrupt(attempt)
     await _until(lambda: _leads_nothing(host), HAND_OVER_WITHIN_S)
     if late:
-        await _until(lambda: _is_free(manager, executors), math.inf)
+        await _until(lambda: _is_free(manager, executors), linger_s)
 
 
 async def _until(true: Callable[[], bool], seconds: float) -> None:

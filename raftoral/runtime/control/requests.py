@@ -11,7 +11,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from raftoral.codec import pack, unpack
+from raftoral.codec import pack_value, unpack
 from raftoral.convert import to_plain
 from raftoral.errors import (
     DefinitionRefused,
@@ -273,7 +273,7 @@ class Requests:
             )
         except UnknownDefinition:
             checked = plain
-        return await self._stored(run_id, pack(checked, floats=True))
+        return await self._stored(run_id, pack_value(checked))
 
     async def _check(
         self, group: GroupId, run_id: RunId, noun: str, name: str, payload: Value
@@ -314,12 +314,12 @@ class Requests:
     # -------------------------------------------------------------- callbacks
     async def complete_callback(self, token: str, value: object) -> None:
         """Complete a step of a run with its result."""
-        data = await self._stored(_run_of(token), pack(to_plain(value), floats=True))
+        data = await self._stored(_run_of(token), pack_value(to_plain(value)))
         await self._say(_run_of(token), CompleteCallback(token, True, data))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
         """Complete a step of a run with a failure."""
-        data = pack(failure_of(error), floats=True)
+        data = pack_value(failure_of(error))
         data = await self._stored(_run_of(token), data, failure=True)
         await self._say(_run_of(token), CompleteCallback(token, False, data))
 

@@ -17,20 +17,21 @@ import logging
 from collections import deque
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.errors import WorkflowFailed
 from raftoral.owner import deciding
+from raftoral.owner.core import StepRefused
 from raftoral.registry.interceptors import Attempting, attempting, intercepted
 from raftoral.replay.context import ActivityContext, attempt_context, for_next_attempt
 from raftoral.replay.failures import as_error, raised
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import visible
 from raftoral.runtime.execution.tally import Tally
-from raftoral.runtime.execution.threads import Threads
+from raftoral.runtime.execution.threads import Threads, is_due_to_exit
 from raftoral.runtime.execution.workers import Job, Workers, request_of
 
 if TYPE_CHECKING:
@@ -76,8 +77,8 @@ class Attempt:
     """One attempt under way; ``token`` is the name that its owner gave it."""
 
     __slots__ = (
-        "_attempts", "begun_at", "call", "context", "cut_short", "done", "effect", "gone", "job", "noted", "over", "settling",
-        "stopping", "task", "thread", "timer", "token", "variables",
+        "_attempts", "begun_at", "call", "context", "cut_short", "done", "effect", "gone", "job", "noted", "over", "refusal",
+        "settling", "stopping", "task", "thread", "timer", "token", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -108,7 +109,10 @@ class Attempt:
         self.thread: Future[None] | None = None
         self.job: Job | None = None
         self.timer: asyncio.Handle | None = None
-        self.variables = copy_context()
+        self.variables = Context()
+        """Empty at first: whatever is current in the node's loop belongs to another caller or run."""
+        self.refusal: StepRefused | None = None
+        """Why this process cannot do the step, if that is why the attempt has no outcome."""
         self._attempts = attempts
 
     def settled(self, part: str, refusal: RaftoralError | None = None) -> None:
@@ -360,6 +364,8 @@ class Attempts:
                 stops = self._interrupts or attempt.cut_short
                 if stops and outcome is not None and not outcome.ok:
                     outcome = None  # It failed because this node stops, as far as anybody knows.
+                if outcome is not None and is_due_to_exit(outcome.error):
+                    attempt.refusal, outcome = _exit_refusal(attempt, outcome), None
                 if outcome is not None and not outcome.ok and outcome.value != deciding.STOPPED:
                     report(attempt, outcome)
                     self.tally.failed(attempt.effect.call.activity, as_error(outcome.value).name)
@@ -470,7 +476,7 @@ class _Crossing:
         self._receive = receive
         self._things: deque[Any] = deque()
         self._woken = False
-        self._context = copy_context()
+        self._context = Context()
         """Not that of the sender: the node and the next attempt must not inherit the run or the span of an attempt."""
 
     def send(self, thing: Any) -> bool:
@@ -510,6 +516,18 @@ def _copied(
 def _failed(error: BaseException) -> Outcome:
     failure: Any = raised(error)
     return Outcome(False, failure, error)
+
+
+def _exit_refusal(attempt: Attempt, outcome: Outcome) -> StepRefused:
+    """Return why a step waits for the next process: this one exits, and Python has closed what it needs."""
+    context, activity = attempt.context, attempt.effect.call.activity
+    reason = (
+        f"activity {activity} (step `{context.path}`) raised RuntimeError after the main thread of its "
+        "process had returned. The step is attempted again by the next process"
+    )
+    about = attempt.variables[attempting]._asdict()
+    log.warning("run %s: %s", context.run_id, reason, exc_info=outcome.error, extra=about)
+    return StepRefused(context.path, reason, ran=attempt.begun_at is not None)
 
 
 def report(attempt: Attempt, outcome: Outcome) -> None:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import unpack
-from raftoral.errors import RaftoralError, Unavailable
+from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unavailable
 from raftoral.ids import NOBODY, Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, Settle
@@ -271,14 +271,20 @@ class Driver:
             told = attempt.context.pulse.told
             if told != attempt.noted:
                 attempt.noted, new = told, True
-                live.core.step(HeartbeatTold(path, unpack(told)))
+                try:
+                    live.core.step(HeartbeatTold(path, unpack(told)))
+                except Exception as error:
+                    self.isolate(live, error)
         return new
 
     def _parts_done(self, done: Sequence[tuple[Attempt, str, Value]]) -> None:
         """Settle the results of parts of attempts under way."""
         for attempt, part, value in done:
             live, path = attempt.token
-            live.core.step(PartDone(path, part, value))
+            try:
+                live.core.step(PartDone(path, part, value))
+            except Exception as error:
+                self.isolate(live, error)
         self._attempted([attempt.token[0].id for attempt, _, _ in done])
 
     def _attempts_ended(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
@@ -287,14 +293,40 @@ class Driver:
             live, path = attempt.token
             assert live.attempts.pop(path) is attempt, "one attempt of a step at a time"
             live.permits.pop(path, None)
-            if outcome is None:
-                # The application cancelled it, as it does when it stops: no failure of the activity.
+            try:
+                self._attempt_ended(live, attempt, outcome)
+            except Exception as error:
                 live.cut = True
-                live.core.step(AttemptHeld(path, begun=True))
-                self._soon(live, path)
-            else:
-                live.core.step(self._checked(live, attempt, outcome))
-        self._attempted([attempt.token[0].id for attempt, outcome in ended if outcome])
+                self.isolate(live, error)
+        self._attempted([each.token[0].id for each, outcome in ended if outcome or each.refusal])
+
+    def _attempt_ended(self, live: Live, attempt: Attempt, outcome: Outcome | None) -> None:
+        path = attempt.token[1]
+        if outcome is not None:
+            live.core.step(self._checked(live, attempt, outcome))
+        elif attempt.refusal is not None and not (self.leaves and attempt.refusal.ran):
+            live.cut |= attempt.refusal.ran
+            live.core.step(attempt.refusal)
+        else:
+            # The application cancelled it, as it does when it stops: no failure of the activity.
+            live.cut = True
+            live.core.step(AttemptHeld(path, begun=True))
+            self._soon(live, path)
+
+    def isolate(self, live: Live, error: Exception) -> None:
+        """Stop one run here for an unexpected error, so that the others of its batch continue.
+
+        It goes to another member, or parks with the error as its reason. A failure of the disk is
+        raised again: it concerns the whole node.
+        """
+        if isinstance(error, StorageFailed | CorruptionError):
+            raise error
+        log.error("run %s stops on this node", live.id, exc_info=error, extra={"run": live.id})
+        if not live.core.stuck:
+            name, message, *_ = failure_of(error)
+            live.core.stuck = f"its owner met an unexpected {name!s}: {message!s}"
+            live.core.leaving = False
+            self._soon(live, "")
 
     def _checked(self, live: Live, attempt: Attempt, outcome: Outcome) -> AttemptEnded:
         """Return how an attempt ended, its result as the definition declares it."""

@@ -602,7 +602,13 @@ class Executor:
             return
         until = self._loop.time() + SLICE_S
         while self._agenda:
-            self._look_at(self._agenda.next())
+            run_id = self._agenda.next()
+            try:
+                self._look_at(run_id)
+            except Exception as error:
+                if run_id not in self.live:
+                    raise
+                self._driver.isolate(self.live[run_id], error)
             if self._loop.time() > until and self._agenda:
                 self._work_soon()
                 break

@@ -1,32 +1,163 @@
-"""Threads for plain activities. Each activity has its own, so slow ones never hold up others."""
+"""The engine's own threads: pools for plain activities, and the event loops that it runs.
+
+All of them are daemon threads. Python closes every `ThreadPoolExecutor` and joins its threads as soon as
+the main thread returns. That is before `atexit` stops the node, and other threads may still be using it.
+"""
 
 from __future__ import annotations
 
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+import asyncio
+import threading
+from collections import deque
+from concurrent.futures import BrokenExecutor, Future, ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Coroutine
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+LOOP_THREADS_MAX: Final = 32
+"""The size of a loop's default executor, which serves `asyncio.to_thread` and DNS lookups."""
+
+
+class DaemonPool(ThreadPoolExecutor):
+    """An executor that keeps working while the interpreter exits, and never delays the exit.
+
+    It uses nothing of its base class, which `loop.set_default_executor` insists on.
+    """
+
+    def __init__(self, most: int, name: str) -> None:
+        super().__init__(most)
+        self._most = most
+        self._name = name
+        self._changed = threading.Condition(threading.Lock())
+        self._jobs: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._started: list[threading.Thread] = []
+        self._idle = 0
+        self._closed = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Run a call in a thread; `RuntimeError` if the pool is closed, or has no thread and can start none."""
+        future: Future[T] = Future()
+        with self._changed:
+            if self._closed:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            job = partial(_run, future, partial(fn, *args, **kwargs))
+            may_grow = len(self._jobs) >= self._idle and len(self._started) < self._most
+            if not (may_grow and self._grow(job)):
+                self._jobs.append((future, job))
+                self._changed.notify()
+        return future
+
+    def _grow(self, job: Callable[[], None]) -> bool:
+        """Start a thread with its first job; False if the system refuses, and the others have to do."""
+        name = f"{self._name}_{len(self._started)}"
+        try:
+            # In a list, so that the thread does not keep the job's arguments for its whole life.
+            self._started.append(_daemon(name, partial(self._work, [job])))
+        except RuntimeError:
+            if not self._started:
+                raise
+            return False
+        return True
+
+    def _work(self, jobs: list[Callable[[], None]]) -> None:
+        while jobs:
+            jobs.pop()()
+            with self._changed:
+                self._idle += 1
+                while not self._jobs and not self._closed:
+                    self._changed.wait()
+                self._idle -= 1
+                if self._jobs:
+                    jobs.append(self._jobs.popleft()[1])
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Take no more calls; each thread ends when none is left."""
+        with self._changed:
+            self._closed = True
+            waiting = [future for future, _ in self._jobs] if cancel_futures else []
+            self._changed.notify_all()
+            for future in waiting:
+                future.cancel()
+        for thread in self._started if wait else ():
+            thread.join()
+
+
+def _run(future: Future[T], call: Callable[[], T]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            result = call()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(result)
 
 
 class Threads:
-    """Up to ``most`` threads for each activity, begun when needed."""
+    """Up to ``most`` threads for each activity, so that slow ones never hold up others."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._pools: dict[str, ThreadPoolExecutor] = {}
+        self._pools: dict[str, DaemonPool] = {}
 
     def submit(self, activity: str, work: Callable[..., None], *args: Any) -> Future[None]:
-        """Run ``work`` in a thread, at once if the activity has one free or may begin one."""
+        """Run ``work`` in a thread, at once if the activity has one free or may start one."""
         pool = self._pools.get(activity)
         if pool is None:
-            pool = ThreadPoolExecutor(
-                self._most, thread_name_prefix=f"raftoral-activity-{activity}"
-            )
-            self._pools[activity] = pool
+            pool = self._pools[activity] = DaemonPool(self._most, f"raftoral-activity-{activity}")
         return pool.submit(work, *args)
 
     def close(self) -> None:
-        """Begin nothing more; threads that still run are left to end by themselves."""
+        """Start nothing more; threads that still run are left to end by themselves."""
         for pool in self._pools.values():
             pool.shutdown(wait=False, cancel_futures=True)
+
+
+def loop_in_thread(name: str) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
+    """Start an event loop in a daemon thread, with an empty context and a `DaemonPool` as its executor."""
+    loop = Context().run(asyncio.new_event_loop)
+    loop.set_default_executor(DaemonPool(LOOP_THREADS_MAX, f"{name}-pool"))
+    return loop, _daemon(name, loop.run_forever)
+
+
+def run_apart(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
+    """Run a coroutine on another thread's loop, without the caller's context variables."""
+    return Context().run(asyncio.run_coroutine_threadsafe, work, loop)
+
+
+def _daemon(name: str, target: Callable[[], None]) -> threading.Thread:
+    # Since Python 3.14 a thread may inherit the context of the one that starts it.
+    thread = threading.Thread(target=Context().run, args=(target,), name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def is_exiting() -> bool:
+    """Return whether the main thread has returned, so that Python's own executors are closed."""
+    # The flag is set before the executors are joined; the main thread counts as alive until after that.
+    return getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()
+
+
+def is_due_to_exit(error: BaseException | None) -> bool:
+    """Return whether the interpreter's exit may have caused an exception, or one that it wraps."""
+    pending = [error] if is_exiting() else []
+    seen: set[int] = set()
+    while pending:
+        each = pending.pop()
+        if each is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        # By name: the application's own subclasses of RuntimeError are outcomes.
+        if type(each).__name__ in ("RuntimeError", "PythonFinalizationError"):
+            return True
+        if isinstance(each, BrokenExecutor):
+            return True
+        pending += [each.__cause__, each.__context__]
+        if isinstance(each, BaseExceptionGroup):
+            pending += each.exceptions
+    return False

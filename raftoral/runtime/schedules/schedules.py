@@ -12,7 +12,7 @@ from heapq import merge
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.codec import pack, unpack
+from raftoral.codec import pack_value, unpack
 from raftoral.convert import to_plain
 from raftoral.errors import (
     CodecFailed,
@@ -190,7 +190,7 @@ class Schedules:
             )
         self._starts.loader.checked_input(definition, given)
         Calendar(spec.when, spec.zone)
-        data = pack(given, floats=True)
+        data = pack_value(given)
         return Spec(
             spec.name,
             spec.version,

@@ -13,7 +13,7 @@ from heapq import merge
 from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from raftoral.codec import pack
+from raftoral.codec import pack, pack_message
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.formats import OLDEST
 from raftoral.ids import Millis, RunId
@@ -181,7 +181,7 @@ class Listing:
         size = 0
         for view in await self._newest(from_wire(groups), Filter(**wanted), limit, place):
             plain = plain_run(view)
-            size += len(pack(plain, floats=True, bytes_max=2 * PAGE_BYTES_MAX))
+            size += len(pack_message(plain, 2 * PAGE_BYTES_MAX))
             if page and size > PAGE_BYTES_MAX:
                 return [page, True]
             page.append(plain)
