@@ -92,6 +92,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.settings import settings
     from raftoral.values import Money
 
+    Call = CallWorkflow
+    Receive = ReceiveSignal
+    Restart = ContinueAsNew
+    Start = StartWorkflow
+
 __version__ = "0.4.0"
 
 __all__ = [
@@ -177,6 +182,9 @@ __all__ = [
     "undo_now",
     "workflow",
 ]
+# `import *` still binds the deprecated names; `dir` does not list them.
+_DEPRECATED: Final = ("Call", "Receive", "Restart", "Start")
+__all__ += ["Call", "Receive", "Restart", "Start"]
 
 
 # Where the names live, from what is imported at once to what brings the whole engine.
@@ -200,6 +208,8 @@ _ELSEWHERE: Final = {"current_attempt": "current"}
 
 def __getattr__(name: str) -> Any:
     """Load a public name when it is first asked for."""
+    if name in _DEPRECATED:
+        return __getattr__(import_module("raftoral.deprecated").renamed(name))
     if name in __all__:
         for home in ("raftoral.client.clients",) if name in _CLIENTS else _HOMES:
             module = import_module(home)
@@ -211,4 +221,4 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     """Return the public names."""
-    return [*__all__, "__version__"]
+    return [*(name for name in __all__ if name not in _DEPRECATED), "__version__"]

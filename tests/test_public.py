@@ -19,7 +19,7 @@ def test_every_public_name_is_what_type_checkers_are_told() -> None:
             for alias in node.names:
                 home = import_module(node.module or "")
                 told[alias.asname or alias.name] = getattr(home, alias.name)
-    assert sorted(told) == sorted(raftoral.__all__)
+    assert sorted(told) == sorted({*dir(raftoral)} - {"__version__"})
     for name, wanted in told.items():
         assert getattr(raftoral, name) is wanted, name
 

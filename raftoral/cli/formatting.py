@@ -25,12 +25,12 @@ def fmt(
 ) -> None:
     """Give `.rwf` files their canonical layout.
 
-    There are no options of style. Files are rewritten in place, standard input is answered on
-    standard output. Exit code 0: done; 1: a text does not parse (its file is left alone), or
+    There are no options of style. Deprecated syntax is replaced, with the same meaning. Files are rewritten
+    in place, standard input is answered on standard output. Exit code 0: done; 1: a text does not parse (its file is left alone), or
     --check found something to change.
     """
     from raftoral.lang.diagnostics import Diagnostics
-    from raftoral.lang.format import format_source
+    from raftoral.lang.format import format_source, modernized
     from raftoral.lang.parse import explained
     from raftoral.lang.render import render_all
 
@@ -40,7 +40,7 @@ def fmt(
     for source in found:
         diagnostics = Diagnostics()
         clean = source.clean()
-        text = format_source(clean, diagnostics)
+        text = format_source(modernized(clean), diagnostics)
         # A line that is not finished may parse together with the next one. Joining them would hide that.
         reports = diagnostics.all() if text in (None, source.text) else explained(clean).reports
         if text is None or reports:

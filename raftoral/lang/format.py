@@ -14,13 +14,16 @@ from __future__ import annotations
 
 import functools
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from lark import Token, Tree
 from lark.exceptions import UnexpectedInput
 
-from raftoral.lang import grammar
+from raftoral.lang import deprecated, grammar
+from raftoral.lang.diagnostics import Diagnostics, Enough
+from raftoral.lang.fixing import mended
 from raftoral.lang.layout import (
     Broken,
     Cat,
@@ -37,11 +40,11 @@ from raftoral.lang.layout import (
 from raftoral.lang.parse import bounded, parse
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from lark import Lark
 
-    from raftoral.lang.diagnostics import Diagnostics
+    from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.source import Source
 
 WIDTH: Final = 100
@@ -93,7 +96,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
         return None
     parser = _parser()
     try:
-        tree = parser.parse(source.text, start="start")
+        tree = parser.parse(deprecated.parseable(source).text, start="start")
     except UnexpectedInput:
         parse(source, diagnostics)
         assert diagnostics.has_errors
@@ -104,6 +107,20 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
     wanted = [one for one in tokens.values() if one.text != ","]
     assert [one for one in printer.tokens if one.text != ","] == wanted, "a token was lost"
     return text
+
+
+def modernized(source: Source) -> Source:
+    """Return a clean source with current syntax in place of deprecated syntax; its meaning hash stays."""
+
+    def warnings(one: Source) -> Iterable[Diagnostic]:
+        diagnostics = Diagnostics()
+        with suppress(Enough):
+            file = parse(one, diagnostics, explain=False)
+            if file is not None and not diagnostics.has_errors:
+                return deprecated.warnings(file, one)
+        return ()
+
+    return mended(source, warnings)[0] if deprecated.may_be_in(source) else source
 
 
 @functools.cache
@@ -137,7 +154,7 @@ def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
     done = 0
     for token in [*_walk(tree), Token("$END", "", len(text))]:
         start = token.start_pos or 0
-        made = Tok(token.value, token.type)
+        made = Tok(text[start : start + len(token.value)], token.type)
         for comment in _COMMENT.finditer(text, done, start):
             space = text[done : comment.start()]
             if last is not None and "\n" not in space:

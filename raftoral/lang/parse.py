@@ -14,6 +14,7 @@ from lark import Lark, TextSlice
 from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import ast, grammar
+from raftoral.lang.deprecated import parseable
 from raftoral.lang.source import Source, Span, quiet_text
 from raftoral.lang.tree.definitions import Definitions
 from raftoral.lang.tree.tokens import Reading, reading
@@ -51,7 +52,7 @@ def explained(source: Source, judge: Callable[[str], set[int] | None] | None = N
     """Return why a text that is `bounded` does not parse; it has no reports if the text does."""
     from raftoral.lang.teaching.syntax import Explanation  # Most texts never need it.
 
-    return Explanation(_parser(), source, judge)
+    return Explanation(_parser(), parseable(source), judge)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
@@ -88,7 +89,7 @@ def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
     token = reading.set(Reading(source.text, diagnostics, hole))
     try:
-        return _parser().parse(source.text, start=rule)
+        return _parser().parse(parseable(source).text, start=rule)
     except UnexpectedInput as error:
         if rule != "start":
             at = getattr(error, "pos_in_stream", None) or 0

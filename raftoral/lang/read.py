@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from raftoral.lang import deprecated
 from raftoral.lang.check.program import Program
 from raftoral.lang.diagnostics import Diagnostic, Diagnostics, Enough
 from raftoral.lang.node import changed, node
@@ -95,6 +96,8 @@ def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read
     with suppress(Enough):
         file = parse(source, diagnostics, explain=False)
         if file is not None:
+            for one in deprecated.warnings(file, source):
+                diagnostics.add(one)
             program.check(file, source, diagnostics)
     return Read(
         program.units,

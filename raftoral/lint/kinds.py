@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING, Final
 
+from raftoral.deprecated import RENAMED
 from raftoral.lint.modules import Class, Function, Variable, arguments_of, own_nodes
 from raftoral.lint.names import Builtin, Kind, Outside, Targets
 
@@ -171,6 +172,7 @@ class Names(Targets):
                 target = self.target(func)
                 if isinstance(target, Outside) and target.dotted.startswith("raftoral."):
                     last = _last(target.dotted)
+                    last = RENAMED.get(last, last)
                     return last if last in EFFECTS else None
                 if not isinstance(func, ast.Attribute):
                     return None

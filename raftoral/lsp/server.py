@@ -19,7 +19,7 @@ from raftoral.lang.assist import Document
 from raftoral.lang.calling import signatures
 from raftoral.lang.diagnostics import Diagnostics, Edit, Fix
 from raftoral.lang.fixing import applied
-from raftoral.lang.format import format_source
+from raftoral.lang.format import format_source, modernized
 from raftoral.lang.painting import KINDS, MARKS, painted
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
@@ -340,7 +340,7 @@ def _check_rename(text: _Open, fix: Fix, name: str) -> None:
 
 def _formatted(text: _Open) -> list[lsp.TextEdit]:
     """Return the changes of lines that give the canonical layout; none while it does not parse."""
-    new = format_source(text.now.source, Diagnostics())
+    new = format_source(modernized(text.now.source), Diagnostics())
     if new is None or any(one.code == "RWF0001" for one in text.now.read.diagnostics.all()):
         return []
     before, after = text.now.source.text.splitlines(True), new.splitlines(True)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
+from raftoral.deprecated import IgnoredOptions
 from raftoral.errors import UsageError
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
 from raftoral.runtime.settings import LISTEN, STOP_GRACE_S
@@ -29,7 +30,7 @@ GROUPS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class NodeConfig:
+class NodeConfig(IgnoredOptions):
     """How one node runs.
 
     ``data`` None keeps everything in memory. Beside nodes with data folders such a node runs workflows, does

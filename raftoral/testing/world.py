@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack
 from raftoral.convert import to_plain
+from raftoral.deprecated import start_arguments
 from raftoral.errors import (
     InvalidInput,
     RaftoralError,
@@ -201,16 +202,19 @@ class World:
 
     def start(
         self,
-        workflow: str | Workflow[Any, Any],
+        workflow: str | Workflow[Any, Any] | None = None,
         *args: Any,
         run_id: str = "run",
         version: int = 0,
         policy: str = commands.JOIN,
+        **deprecated: Any,
     ) -> RunId:
         """Start a run, or join it; return its id: ``start(order, a, b)``.
 
         With the name of a workflow its whole input is one value: ``start("order", [a, b])``.
         """
+        if workflow is None or deprecated:
+            workflow, args = start_arguments(workflow, args, deprecated)
         given: object = args[0] if args else ()
         if isinstance(workflow, Workflow):
             version, given, workflow = workflow.version, args, workflow.name

@@ -40,7 +40,7 @@ def guide(tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
 
 def test_every_effect_is_in_the_guide(guide: ModuleType) -> None:
     """Each public effect is used in it."""
-    public = {name: getattr(raftoral, name) for name in raftoral.__all__}
+    public = {name: getattr(raftoral, name) for name in dir(raftoral) if name != "__version__"}
     effects = {
         name for name, one in public.items() if isinstance(one, type) and issubclass(one, Effect)
     }

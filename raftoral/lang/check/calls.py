@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang import ast
 from raftoral.lang.builtins import BUILTINS, NAMES, Misfit
-from raftoral.lang.check import enums
+from raftoral.lang.check import deprecated, enums
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.definitions import ERRORS
@@ -75,6 +75,8 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
         return sort(c, node)
     if name in BUILTINS:
         return builtin(c, node, name)
+    if name == "contains":
+        return deprecated.contains(c, node)
     visit_args(c, node)
     if name in c.definitions.activities:
         return effect_in_expression(c, span, name)

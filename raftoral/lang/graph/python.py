@@ -9,6 +9,7 @@ import ast
 from dataclasses import replace
 from typing import Final
 
+from raftoral.deprecated import RENAMED
 from raftoral.lang.graph.flow import Choice, End, Flow, Frame, Guard, Kind, Node, Step, Way
 
 _EFFECTS: Final[dict[str, tuple[Kind, int]]] = {
@@ -25,6 +26,7 @@ _EFFECTS: Final[dict[str, tuple[Kind, int]]] = {
     "Log": ("log", 0),
 }
 """The kind of each effect, and which of its arguments names it."""
+_EFFECTS.update({old: _EFFECTS[new] for old, new in RENAMED.items() if new in _EFFECTS})
 
 
 def python_flow(source: str, first_line: int) -> tuple[Flow, str]:

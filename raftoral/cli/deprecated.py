@@ -1,0 +1,101 @@
+"""Options of `dev` and `repl` that an earlier release offered. They run as today's commands, with a warning."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from argparse import ArgumentError, ArgumentParser
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftoral.cli.options import DEFAULT_URL, tell
+from raftoral.errors import UsageError
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Sequence
+
+_NODE_OPTIONS: Final = ("listen", "advertise", "join", "groups", "name", "insecure")
+_OPTIONS: Final = {"dev": ("app", *_NODE_OPTIONS), "repl": ("history", "script")}
+
+
+def current(words: list[str]) -> list[str]:
+    """Return a command line of `dev` or `repl` without deprecated options. `repl --script` runs here, and exits."""
+    command, *rest = words
+    names = {word.partition("=")[0] for word in rest}
+    used = [f"--{name}" for name in _OPTIONS[command] if f"--{name}" in names]
+    if not used:
+        return words
+    if names & {"-h", "--help"}:
+        return [command, "--help"]
+    return (_dev if command == "dev" else _repl)(rest, f"{command} {' '.join(used)}")
+
+
+def _parsed(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
+    """Return the values of some options, and the other words."""
+    parser = ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    for name in options:
+        parser.add_argument(f"--{name}")
+    try:
+        return parser.parse_known_args(words)
+    except ArgumentError as error:
+        raise UsageError(str(error)) from None
+
+
+def _warn(old: str, words: list[str], more: str = "") -> list[str]:
+    tell(f"warning: `{old}` is deprecated; use `raftoral {shlex.join(words)}`{more}")
+    return words
+
+
+def _dev(words: list[str], old: str) -> list[str]:
+    if old == "dev --app":
+        given, rest = _parsed(words, "app")
+        return _warn(old, ["dev", given.app, *rest])
+    # These options describe a node of a cluster, which is what `start` runs.
+    given, rest = _parsed(words, "data")
+    trust = [] if "RAFTORAL_TRUST" in os.environ else ["--trust", "user"]
+    return _warn(old, ["start", "--data", given.data or ".raftoral", *trust, *rest])
+
+
+def _repl(words: list[str], old: str) -> list[str]:
+    given, rest = _parsed(words, "history", "script", "on", "app", "node", "generation")
+    targets = [word for word in rest if not word.startswith("-")]
+    if len(targets) != 1:
+        raise UsageError(f"`{old}` needs one file or run; see `raftoral repl --help`")
+    (target,) = targets
+    rest.remove(target)
+    if given.history is not None:
+        if not target.endswith(".rwf") or given.on is not None:
+            raise UsageError("--history needs a .rwf file; use `raftoral repl HISTORY --on FILE`")
+        target, given.on = given.history, target
+    for name in ("on", "app", "node", "generation", "script"):
+        if (value := getattr(given, name)) is not None:
+            rest += [f"--{name}", value]
+    if given.script is None:
+        return _warn(old, ["repl", target, *rest])
+    _warn(old, ["debug", target, *rest], ", with `event` for `step` and `reverse-event` for `back`")
+    raise SystemExit(_run_script(target, given))
+
+
+def _run_script(target: str, given: Namespace) -> int:
+    from raftoral.errors import RaftoralError
+    from raftoral_repl.deprecated import run_script
+    from raftoral_repl.opening import Cluster, Sources
+    from raftoral_repl.session import Session
+
+    name = given.script
+    try:
+        text = sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise UsageError(f"--script: cannot read {name}: {error}") from None
+    cluster = Cluster(given.node or os.environ.get("RAFTORAL_NODE") or DEFAULT_URL)
+    try:
+        session = Session(Sources(cluster, given.app))
+        session.open(target, given.on)
+        return run_script(session, text.splitlines(), name)
+    except RaftoralError as error:
+        tell(str(error))
+        return 1
+    finally:
+        cluster.close()

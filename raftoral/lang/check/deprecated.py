@@ -1,0 +1,26 @@
+"""The meaning of deprecated syntax; `raftoral.lang.deprecated` has the warnings."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.lang import ast
+from raftoral.lang.check.nodes import Typed, const
+from raftoral.lang.check.operators import contained
+from raftoral.lang.types import BOOL, UNKNOWN
+
+if TYPE_CHECKING:
+    from raftoral.lang.check.expressions import Expressions
+
+
+def contains(c: Expressions, node: ast.Call) -> Typed:
+    """Return the type and IR of ``contains(xs, x)``. Its arguments are checked in the order of the text."""
+    checked = [c.expr(arg.value) for arg in node.args]
+    if len(checked) != 2 or any(arg.name for arg in node.args):
+        message = "`contains` takes 2 arguments, by position"
+        return c.error("RWF0204", message, node.span, "write `x in xs`")
+    (whole, xs), (part, x) = checked
+    if UNKNOWN in (whole, part):
+        return BOOL, const(None)
+    same = ast.Binary(node.span, "in", node.args[1].value, node.args[0].value)
+    return contained(c, same, part, whole, x, xs)

@@ -1,0 +1,81 @@
+"""Scripts of `raftoral repl --script`, whose commands move by events and have other short forms."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError, UsageError
+from raftoral_repl.app import BAD_SCRIPT
+from raftoral_repl.commands import execute
+from raftoral_repl.words import ending, printable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral_repl.session import Session
+
+_SHORT: Final = {
+    "s": "step",
+    "b": "back",
+    "g": "goto",
+    "l": "list",
+    "p": "vars",
+    "w": "where",
+    "h": "history",
+    "e": "show",
+    "d": "diff",
+    "?": "help",
+    "q": "quit",
+}
+
+
+def run_script(session: Session, lines: Iterable[str], name: str) -> int:
+    """Print the session of a script. Return 3 for a bad command, 1 if the code diverges from the history, else 0."""
+    for line in execute(session, "goto 1" if len(session.trace.events) > 1 else "goto start"):
+        print(line.text)
+    for number, text in enumerate(lines, 1):
+        if not text.strip() or text.lstrip().startswith("#"):
+            continue
+        print(*(line.text for line in printable([session.prompt + text.strip()])))
+        try:
+            for command in _current(session, *text.split()):
+                for line in execute(session, command):
+                    print(line.text)
+        except EOFError:
+            break
+        except RaftoralError as error:
+            for line in printable([f"{name}:{number}: {error}"]):
+                print(line.text, file=sys.stderr)
+            return BAD_SCRIPT
+    if not session.trace.problem:
+        return 0
+    for line in printable(ending(session.run.current)):
+        print(line.text)
+    return 1
+
+
+def _current(session: Session, word: str, *given: str) -> list[str]:
+    """Return today's commands for one line."""
+    names = [_SHORT[word]] if word in _SHORT else [n for n in _SHORT.values() if n.startswith(word)]
+    position, rest = session.stop.position, " ".join(given)
+    match names, given:
+        case ["step"], _:
+            return [f"event {rest}"]
+        case ["back"], _:
+            return [f"reverse-event {rest}"]
+        case ["list"], (around,) if around.isascii() and around.isdecimal() and len(around) < 9:
+            line = session.stop.line
+            return [f"list {max(1, line - int(around))}, {line + int(around)}"]
+        case ["vars"], (_, *_):
+            return [f"print {name}" for name in given]
+        case ["history"], (_, *_) if rest != "all":
+            return [f"history /{rest}"]
+        case ["show"], ():
+            return [f"show {max(0, position - 1)}"]
+        case ["diff"], (_,):
+            return [f"diff {rest} {position}"]
+        case [name], _:
+            return [f"{name} {rest}"]
+        case _:
+            raise UsageError(f"`{word}` is not one of {', '.join(_SHORT.values())}")

@@ -1,0 +1,232 @@
+"""What an earlier release offered works, and the warning names its replacement."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+
+import raftoral
+from raftoral.cli import main
+from raftoral.cli.deprecated import current
+from raftoral.client import http
+from raftoral.deprecated import RENAMED
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
+from raftoral.registry.apps import load_app
+from raftoral.runtime.config import NodeConfig
+from raftoral.testing import Signal, World, run, rwf
+from tests.bench.processes import free_port
+
+GOLDEN = Path(__file__).parent / "golden"
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED.items())
+def test_an_old_name_is_the_new_class_and_warns_at_the_import(old, new) -> None:
+    """There is one warning, and it points at the user's line."""
+    names = {"__name__": "app"}
+    with pytest.deprecated_call(match=f"use raftoral.{new}") as seen:
+        exec(compile(f"from raftoral import {old}", "app.py", "exec"), names)
+    assert names[old] is getattr(raftoral, new)
+    assert [each.filename for each in seen] == ["app.py"]
+    assert old not in dir(raftoral)
+
+
+def test_a_star_import_has_the_old_names_and_does_not_warn() -> None:
+    """Warnings are errors here, as in many projects that use none of these names."""
+    names = {}
+    exec("from raftoral import *", names)
+    assert all(names[old] is names[new] for old, new in RENAMED.items())
+
+
+APP = """
+from raftoral import Call, Receive, Registry, Restart, Start, workflow
+
+@workflow("kid", version=1)
+def kid(n: int):
+    yield from ()
+    return n + 1
+
+@workflow("old", version=1)
+def old(n: int):
+    if n == 0:
+        yield from Restart(1)
+    yield from Start("left", kid, 0)
+    more = yield from Receive("more", int)
+    return (yield from Call("kid", kid, n + more))
+
+registry = Registry(workflows=[old, kid])
+"""
+
+
+def test_the_lint_knows_the_old_names_as_effects(tmp_path, capsys) -> None:
+    """A workflow runs with them, and an effect that is never yielded is reported."""
+    file = tmp_path / "old_names_app.py"
+    file.write_text(APP)
+    with pytest.deprecated_call():
+        registry = load_app(f"{file}:registry")
+    old, kid = (registry.workflows[name, 1] for name in ("old", "kid"))
+    assert run(old, 0, children=[kid], signals=[Signal("more", 5)]).result == 7
+    file.write_text(APP.replace("yield from Start", "Start"))
+    assert main(["lint", str(file)]) == 1
+    assert "Start" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("option", ["join_timeout_s", "retained_runs"])
+def test_an_option_without_a_meaning_is_accepted_and_says_so(option) -> None:
+    """The warning comes once, not again for each copy that the node makes."""
+    with pytest.deprecated_call(match=f"{option}.*no effect") as seen:
+        config = NodeConfig("data", **{option: 5})
+    assert [each.filename for each in seen] == [__file__]
+    assert dataclasses.replace(config, name="a") == NodeConfig("data", name="a")
+
+
+def test_a_world_starts_a_run_by_the_old_keywords(tmp_path) -> None:
+    """Other keywords are still a `TypeError`."""
+    (tmp_path / "w.rwf").write_text("workflow w version 1 (n: int) -> int { return n + 1 }")
+    world = World(definitions=[rwf(tmp_path / "w.rwf")])
+    with pytest.deprecated_call(match="World.start"):
+        run_id = world.start(name="w", given=[1])
+    world.run()
+    assert world.result(run_id) == 2
+    with pytest.raises(TypeError, match="unexpected keyword argument 'gift'"):
+        world.start("w", gift=[1])
+
+
+# ------------------------------------------------------------------ syntax
+PROGRAM = """
+activity a.b(x: int) -> int timeout 5s idempotent
+fn some() -> list<int> {{ return [1] }}
+fn one() -> int {{ return 1 }}
+{top}
+workflow w version 1 (x: int, xs: list<int>, o: int?, s: string, m: map<string, int>, bs: list<bool>) {{
+  {line}
+}}
+"""
+
+
+def compiled(text):
+    """Return the meaning hash and the warnings about deprecated syntax."""
+    made = compile_source(Source("w.rwf", text))
+    assert not made.has_errors, made.diagnostics
+    return made.units[0].meaning_hash, [one for one in made.diagnostics if one.code == "RWF0507"]
+
+
+def formatted(text, tmp_path):
+    """Return a text after `raftoral fmt`."""
+    file = tmp_path / "w.rwf"
+    file.write_text(text)
+    assert main(["fmt", str(file)]) == 0
+    return file.read_text()
+
+
+@pytest.mark.parametrize(
+    ("top", "line", "new"),
+    [
+        ("", "compute a.b(x) retry never", "retry 1"),
+        ("", "compute a.b(x) retry # why\r\n never backoff 1s..2s on Timeout", "# why"),
+        ("", "saga { compute a.b(x) compensate a.b(x) retry never }", "retry 1"),
+        ("policy once = never", "compute a.b(x) retry once", "policy once = 1"),
+        ("", "log text(contains(xs, x))", "text(x in xs)"),
+        ("", 'log text(contains(m, "a, (") or contains(s + s, s))', '"a, (" in m or s in s + s'),
+        ("", "log text(not contains(xs, o ?? 1,))", "(o ?? 1) not in xs"),
+        ("", "log text(not (contains(xs, x)))", "not (x in xs)"),
+        ("", "log text(contains(xs, x) == true)", "(x in xs) == true"),
+        ("", "log text(contains(bs, contains(xs, (x + 1) * 2)))", "((x + 1) * 2 in xs) in bs"),
+        ("", "log text(contains(bs, not contains(xs, x)))", "(x not in xs) in bs"),
+        ("", 'log "{contains(some(), len(xs))}"', '"{len(xs) in some()}"'),
+        ("", "log text(contains([n for i, n in xs], one()))", "one() in [n for i, n in xs]"),
+        ("", "log text(contains( # a\n xs, # b\n x, # c\n))", "# c"),
+    ],
+)
+def test_fmt_replaces_old_syntax_and_keeps_the_meaning_hash(top, line, new, tmp_path) -> None:
+    """The old text has a warning, the new one has none, and no comment is lost."""
+    old = PROGRAM.format(top=top, line=line)
+    meaning, warnings = compiled(old)
+    assert warnings
+    text = formatted(old, tmp_path)
+    assert new in text
+    assert text.count("#") == old.count("#")
+    assert compiled(text) == (meaning, [])
+
+
+@pytest.mark.parametrize(
+    "call", ["contains(some(), one())", "contains([n for n in xs], sum(k for k in xs))"]
+)
+def test_fmt_leaves_a_call_whose_rewriting_would_change_the_hash(call, tmp_path) -> None:
+    """Functions and variables are numbered in the order of the text."""
+    old = PROGRAM.format(top="", line=f"log text({call})")
+    meaning, (warning,) = compiled(formatted(old, tmp_path))
+    assert meaning == compiled(old)[0]
+    assert "new version" in warning.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("top", "line"),
+    [
+        ("policy never = 3", "compute a.b(x) retry never"),
+        ("fn contains(a: int, b: int) -> bool { return a < b }", "log text(contains(x, 2))"),
+        ("", "var never = 1  let retry = 2  let y = retry  never = y  log text(never)"),
+        (
+            "",
+            "let never = 1  var y = 0  let policy = 2  let z = policy  y = never  log text(y + z)",
+        ),
+        ("", 'log "retry never" # retry never, contains(a, b)'),
+    ],
+)
+def test_the_old_words_are_still_free_as_names(top, line, tmp_path) -> None:
+    """A release had them as plain names; that meaning comes first."""
+    text = PROGRAM.format(top=top, line=line)
+    assert compiled(formatted(text, tmp_path)) == (compiled(text)[0], []) == compiled(text)
+
+
+# ------------------------------------------------------------------ commands
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("dev app.py --http :1", "dev app.py --http :1"),
+        ("dev --http :1 --app app.py:registry", "dev app.py:registry --http :1"),
+        (
+            "dev --app=a.py --groups 2 --insecure",
+            "start --data .raftoral --trust user --app=a.py --groups 2 --insecure",
+        ),
+        ("dev --data d --join h:1", "start --data d --trust user --join h:1"),
+        ("repl --app a.py w.rwf --history run-1", "repl run-1 --on w.rwf --app a.py"),
+    ],
+)
+def test_an_old_command_line_becomes_the_one_that_the_warning_names(
+    old, new, capsys, monkeypatch
+) -> None:
+    """A current one is left as it is."""
+    monkeypatch.delenv("RAFTORAL_TRUST", raising=False)
+    assert current(old.split()) == new.split()
+    assert (f"is deprecated; use `raftoral {new}`" in capsys.readouterr().err) == (old != new)
+
+
+def test_the_first_client_still_drives_a_node() -> None:
+    """Its methods have their own arguments and results."""
+    text = (
+        "workflow w version 1 (n: int) -> int { signal go(by: int) await go as g return n + g.by }"
+    )
+    address = f"127.0.0.1:{free_port()}"
+    with raftoral.BlockingNode(listen="127.0.0.1:0", http=address, groups=1, trust="user"):
+        with pytest.deprecated_call(match="use raftoral.Client"):
+            client = http.Client(f"http://{address}")
+        with client:
+            assert client.healthy()
+            client.deploy(text, "w.rwf")
+            assert client.start("w", {"n": 1}, id="r").status == "running"
+            client.pause("r", "audit")
+            client.resume("r")
+            assert not client.show("r", wait_ms=10).ended
+            client.signal("r", "go", {"by": 2})
+            assert [*client.watch("r")][-1].result == client.wait("r").result == 3
+            assert [each.id for each in client.runs("completed", version=1)] == ["r"]
+            events = http.history_of(client.history_body("r")).events
+            assert len(events) == len([*client.follow("r")]) == len(client.history("r").events)
+            client.put_schedule("s", "w", [1], when="0 3 * * *", zone="UTC")
+            client.pause_schedule("s", "later")
+            assert client.trigger_schedule("s")
+            client.drop_schedule("s")
+            assert client.schedules() == []
