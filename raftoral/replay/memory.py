@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 Settling: TypeAlias = "Callable[[str, Value], Future[None]]"
 
-NAME_LENGTH_MAX: Final = 500
+NAME_LENGTH_MAX: Final = 2_000
 REDO_MAX: Final = 100
 
 

@@ -4,29 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import re
+import threading
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import httpx
 import pytest
+from pydantic import SecretStr
 from pydantic_ai import (
     Agent,
     BinaryContent,
     DeferredToolRequests,
     DeferredToolResults,
     ModelRetry,
+    RunContext,
     ToolReturn,
 )
-from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.exceptions import ToolFailed, UsageLimitExceeded
 from pydantic_ai.messages import (
     ModelMessagesTypeAdapter,
+    ModelRequest,
     ModelResponse,
     TextPart,
     ToolCallPart,
     ToolReturnPart,
 )
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.usage import RequestUsage, RunUsage, UsageLimits
 
 from raftoral import (
     Compute,
@@ -292,3 +298,112 @@ def test_outside_an_activity_an_agent_is_as_ever() -> None:
     """The same agent serves the rest of the application."""
     found = asyncio.run(desk.run("x")).output
     assert found == FOUND.replace("{'wind': 1.5}", "Wind(wind=1.5)")
+
+
+class Session:
+    """Dependencies that cannot be stored."""
+
+    def __init__(self, user: str) -> None:
+        self._user, self.lock, self.client, self.me = user, threading.Lock(), CLIENT, self
+
+    def __str__(self) -> str:
+        return self._user
+
+
+CLIENT = httpx.Client(trust_env=False)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        lambda user: {"deps": user},
+        lambda user: {"deps": Session(user)},
+        lambda user: {"deps": {"key": SecretStr(user)}},
+        lambda user: {"deps": partial(print, user)},
+        lambda user: {"instructions": f"You serve {user}."},
+        lambda user: {"message_history": [ModelRequest.user_text_prompt(f"I am {user}")]},
+        lambda user: {"model_settings": {"extra_headers": {"user": user}}},
+        lambda user: {"metadata": {"user": user}},
+        lambda user: {"user_id": user},
+    ],
+)
+def test_a_response_is_reused_for_the_same_question_only(given: Any) -> None:
+    """The second attempt starts with another user, and still pays nothing for the first one."""
+
+    async def reply(messages: list[Any], _info: Any) -> ModelResponse:
+        if isinstance(last := messages[-1].parts[-1], ToolReturnPart):
+            return ModelResponse([TextPart(last.content)])
+        return ModelResponse([ToolCallPart("statement", {}, tool_call_id="1")])
+
+    bank = Agent(FunctionModel(reply), name="bank", capabilities=[Durable()])
+    bank.tool_plain(name="statement")(lambda: DONE[-1])
+
+    @activity("serve")
+    async def serve() -> list[str]:
+        async def ask(user: str, statement: str) -> str:
+            DONE.append(statement)
+            return (await bank.run("My account?", **given(user))).output
+
+        if current_attempt().attempt == 1:
+            raise OSError(await ask("ann", "of ann"))
+        return [await ask("bob", "of bob"), await ask("ann", "asked twice")]
+
+    assert ended(serve).result() == ["of bob", "of ann"]
+
+
+def spender(fails_at: int | None, limits: UsageLimits, *, durable_helper: bool) -> Any:
+    """Return an activity whose agent calls parallel tools that delegate, refuse and enqueue."""
+
+    async def helping(_messages: list[Any], _info: Any) -> ModelResponse:
+        await asyncio.sleep(0)
+        usage = RequestUsage(input_tokens=100, details={"cached": 7})
+        return ModelResponse([TextPart("ok")], usage=usage)
+
+    async def leading(messages: list[Any], _info: Any) -> ModelResponse:
+        turn = sum(isinstance(message, ModelResponse) for message in messages)
+        DONE.append(f"request {turn}")
+        calls = [ToolCallPart("pay", {"n": 2 * turn + n}) for n in (0, 1)]
+        last = [TextPart(str(sum(len(message.parts) for message in messages)))]
+        return ModelResponse(calls if turn < 3 else last, usage=RequestUsage(input_tokens=1))
+
+    helper = Agent(FunctionModel(helping), name="helper", capabilities=[Durable()] * durable_helper)
+    lead = Agent(FunctionModel(leading), name="lead", capabilities=[Durable()])
+
+    @lead.tool
+    async def pay(ctx: RunContext[None], n: int) -> str:
+        if n == fails_at and current_attempt().attempt == 1:
+            raise OSError
+        await helper.run(f"check {n}", usage=ctx.usage)
+        if n == 1:
+            raise ModelRetry("once more")
+        if n == 0:
+            ctx.enqueue("note this")
+        DONE.append(f"paid {n}")
+        return "paid"
+
+    @activity("spend")
+    async def spend() -> str:
+        usage = RunUsage()
+        try:
+            output = (await lead.run("go", usage=usage, usage_limits=limits)).output
+        except UsageLimitExceeded:
+            output = "stopped"
+        assert type(usage) is RunUsage
+        return f"{output} {usage!r}"
+
+    return spend
+
+
+@pytest.mark.parametrize("durable_helper", [False, True])
+@pytest.mark.parametrize(
+    "limit", [{}, {"tool_calls_limit": 4}, {"request_limit": 6}, {"input_tokens_limit": 400}]
+)
+def test_usage_and_limits_are_as_without_a_retry(limit: Any, durable_helper: bool) -> None:
+    """Stored results count as they did, and no request or payment is repeated."""
+    outcomes = []
+    for fails_at in (None, 2):
+        DONE.clear()
+        world = ended(spender(fails_at, UsageLimits(**limit), durable_helper=durable_helper))
+        outcomes.append((world.result(), sorted(DONE)))
+    assert outcomes[0] == outcomes[1]
+    assert outcomes[0][0].startswith("stopped") == bool(limit)

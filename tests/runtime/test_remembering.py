@@ -175,7 +175,7 @@ def test_parts_of_a_part_are_named_inside_it() -> None:
     assert DONE == ["run/0/work/one/inner", "run/0/work/two/inner"]
 
 
-@pytest.mark.parametrize("name", ["same", "", "a//b", "a\nb", "x" * 501])
+@pytest.mark.parametrize("name", ["same", "", "a//b", "a\nb", pytest.param("x" * 2001, id="long")])
 def test_a_part_needs_a_name_of_its_own(name: str) -> None:
     """The next attempt finds a part by nothing else."""
 

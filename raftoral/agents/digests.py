@@ -1,0 +1,138 @@
+"""Digests of what decides an agent's response, the same in every process.
+
+A stored response is found by its digest. Too little in it reuses a response for another question; too much
+only repeats a request. So objects are read as deeply as their contents are likely to be stable.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from base64 import urlsafe_b64encode
+from collections import deque
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from datetime import date, time, timedelta
+from enum import Enum
+from functools import partial
+from hashlib import blake2b
+from numbers import Number
+from pathlib import PurePath
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, Final
+from uuid import UUID
+
+from raftoral.convert import has_fields, to_plain
+from raftoral.errors import RaftoralError
+from raftoral.replay.frames import is_library
+
+_SCALARS: Final = (type(None), str, Number, date, time, timedelta, UUID, PurePath, Enum, range)
+
+_INCIDENTAL: Final = frozenset({"metadata", "retry", "timestamp", "tool_call_id", "ui_visibility"})
+"""The fields of a message's parts that are bookkeeping, or differ between two runs of one conversation."""
+
+
+def digest(*values: object) -> str:
+    """Return 16 bytes of digest as 22 characters."""
+    return urlsafe_b64encode(_Reader().read(values)).decode().rstrip("=")
+
+
+def conversation(messages: Iterable[Any]) -> list[object]:
+    """Return messages without their timestamps and generated ids."""
+    return [
+        (
+            getattr(message, "instructions", None),
+            getattr(message, "provider_response_id", None),
+            [_essential(part) for part in message.parts],
+        )
+        for message in messages
+    ]
+
+
+def _essential(item: Any) -> dict[str, object]:
+    names = (field.name for field in dataclasses.fields(item) if field.name not in _INCIDENTAL)
+    return {name: value for name in names if (value := getattr(item, name)) is not None}
+
+
+class _Reader:
+    """Reads each object once, so that cycles end and shared objects cost no more than their size."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, tuple[object, bytes]] = {}
+
+    def read(self, value: object) -> bytes:
+        if id(value) not in self._seen:
+            self._seen[id(value)] = value, b"cycle"
+            digest = blake2b(value.__class__.__name__.encode() + b"\0", digest_size=16)
+            digest.update(self._contents(value))
+            self._seen[id(value)] = value, digest.digest()
+        return self._seen[id(value)][1]
+
+    def _contents(self, value: Any) -> bytes:
+        if isinstance(value, bytes | bytearray):
+            return bytes(value)
+        if isinstance(value, _SCALARS):
+            return str(value).encode("utf-8", "surrogatepass")
+        if isinstance(value, Mapping):
+            pairs = [self.read(key) + self.read(each) for key, each in [*value.items()]]
+            return b"".join(sorted(pairs))
+        if isinstance(value, AbstractSet):
+            return b"".join(sorted(map(self.read, [*value])))
+        if isinstance(value, list | tuple | deque):
+            return b"".join(map(self.read, [*value]))
+        return self.read(_state(value))
+
+
+def _state(value: Any) -> object:
+    """Return what identifies an object that is neither a scalar nor a container."""
+    if isinstance(value, type | ModuleType):
+        return value.__name__
+    if isinstance(value, partial):
+        return value.func, value.args, value.keywords
+    if isinstance(value, MethodType):
+        return value.__name__, value.__self__
+    if isinstance(value, FunctionType):
+        own = not is_library(value.__module__ or "", value.__code__.co_filename)
+        return value.__qualname__, (value.__defaults__, _captured(value)) if own else None
+    attributes = _attributes(value)
+    module = value.__class__.__module__
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    if (
+        has_fields(type(value))
+        or isinstance(value, SimpleNamespace)
+        or not is_library(module, file)
+    ):
+        return attributes
+    if callable(reveal := getattr(value, "get_secret_value", None)):
+        return reveal()
+    try:
+        return to_plain(value)
+    except RaftoralError:
+        # A client, a pool or a row of an ORM: its private state changes as it is used.
+        return {
+            name: each
+            for name, each in attributes.items()
+            if isinstance(each, _SCALARS) and not name.startswith("_")
+        }
+
+
+def _captured(function: FunctionType) -> list[object]:
+    values = []
+    for cell in function.__closure__ or ():
+        try:
+            values.append(cell.cell_contents)
+        except ValueError:  # not assigned yet
+            values.append(None)
+    return values
+
+
+def _attributes(value: object) -> dict[str, Any]:
+    found = dict(getattr(value, "__dict__", {}))
+    for base in type(value).__mro__:
+        slots = vars(base).get("__slots__", ())
+        for name in (slots,) if isinstance(slots, str) else slots:
+            if name not in ("__dict__", "__weakref__", "__pydantic_fields_set__"):
+                private = name.startswith("__") and not name.endswith("__")
+                mangled = f"_{base.__name__.lstrip('_')}{name}" if private else name
+                found[name] = getattr(value, mangled, None)
+    return found

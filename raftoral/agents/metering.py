@@ -1,0 +1,110 @@
+"""What one model request or tool call adds to the usage of an agent's run.
+
+Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so a difference
+between two readings cannot say whose an increment was. While a call is measured, the object therefore has
+a subclass that reports each increment to the meters in the context of the task that makes it.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from contextlib import contextmanager
+from contextvars import ContextVar
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+Counts: TypeAlias = "dict[str, Any]"
+
+_DETAIL: Final = "details."
+_meters: ContextVar[tuple[tuple[object, Counts], ...]] = ContextVar("meters", default=())
+_measuring: Final[Counter[int]] = Counter()
+"""How many calls are being measured, by the ``id`` of their usage."""
+
+
+def counts(usage: Any) -> Counts:
+    """Return the counters of a `RunUsage` or `RequestUsage` by name."""
+    found = {**vars(usage), **{_DETAIL + name: n for name, n in usage.details.items()}}
+    return {name: n for name, n in found.items() if isinstance(n, int | float | Decimal)}
+
+
+@contextmanager
+def measured(usage: Any) -> Iterator[Counts]:
+    """Collect what this task, and the tasks and threads that it starts, add to ``usage``."""
+    spent: Counts = {}
+    if not _measuring[id(usage)]:
+        usage.__class__ = _reporting(_plain(type(usage)))
+    _measuring[id(usage)] += 1
+    token = _meters.set((*_meters.get(), (usage, spent)))
+    try:
+        yield spent
+    finally:
+        _meters.reset(token)
+        _measuring[id(usage)] -= 1
+        if not _measuring[id(usage)]:
+            del _measuring[id(usage)]
+            usage.__class__ = _plain(type(usage))
+
+
+def stored(spent: Counts, *without: Any) -> dict[str, int | str]:
+    """Return counters as they are stored, less those of the usages ``without``."""
+    left = dict(spent)
+    for usage in without:
+        for name, number in counts(usage).items():
+            left[name] = left.get(name, 0) - number
+    return {name: n if isinstance(n, int) else str(n) for name, n in left.items() if n > 0}
+
+
+def restore(usage: Any, spent: Mapping[str, int | str]) -> None:
+    """Add stored counters to ``usage``."""
+    more = _plain(type(usage))()
+    for name, text in spent.items():
+        number = text if isinstance(text, int) else (Decimal if name == "cost" else float)(text)
+        if name.startswith(_DETAIL):
+            more.details[name.removeprefix(_DETAIL)] = number
+        else:
+            setattr(more, name, number)
+    usage.incr(more)
+
+
+def _report(usage: object, name: str, increment: Any) -> None:
+    for watched, spent in _meters.get():
+        if watched is usage:
+            spent[name] = spent.get(name, 0) + increment
+
+
+def _plain(kind: type) -> Any:
+    return vars(kind).get("_unmeasured", kind)
+
+
+@functools.cache
+def _reporting(plain: Any) -> type:
+    def set_counter(self: Any, name: str, value: Any) -> None:
+        if isinstance(value, int | float | Decimal):
+            _report(self, name, value - (getattr(self, name, None) or 0))
+        plain.__setattr__(self, name, value)
+
+    def incr(self: Any, more: Any) -> None:
+        for name, number in counts(more).items():
+            if name.startswith(_DETAIL):
+                _report(self, name, number)
+        plain.incr(self, more)
+
+    def copy(self: Any, _memo: object = None) -> Any:
+        new = plain.__new__(plain)
+        vars(new).update(vars(self), details=dict(self.details))
+        return new
+
+    members = {
+        "__slots__": (),
+        "__setattr__": set_counter,
+        "__copy__": copy,
+        "__deepcopy__": copy,
+        "__eq__": lambda self, other: copy(self) == other,
+        "_unmeasured": plain,
+        "incr": incr,
+    }
+    return type(plain.__name__, (plain,), members)

@@ -1,0 +1,63 @@
+"""The application's frames in a traceback, without locals, source text or private folders."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import PurePath
+from traceback import walk_tb
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from types import FrameType
+
+
+class Frame(NamedTuple):
+    """One call: ``file`` begins at its top-level package."""
+
+    file: str
+    line: int | None
+    function: str
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line} in {self.function}"
+
+
+def is_library(module: str, file: str) -> bool:
+    """Return whether a module is installed or part of Python."""
+    installed = "site-packages" in file or "dist-packages" in file
+    return installed or module.partition(".")[0] in sys.stdlib_module_names
+
+
+def entry_package(error: BaseException) -> str:
+    """Return the package of the function that Raftoral called; empty if the error never left Raftoral.
+
+    It is the application's, even if that is installed among the libraries.
+    """
+    packages = (_module(frame).partition(".")[0] for frame, _ in walk_tb(error.__traceback__))
+    return next((each for each in packages if each not in ("raftoral", "raftoral_repl")), "")
+
+
+def own_frames(error: BaseException, package: str) -> list[Frame]:
+    """Return the frames of ``package`` and of all code that is no library, outermost first."""
+    found = []
+    for frame, line in walk_tb(error.__traceback__):
+        module, code = _module(frame), frame.f_code
+        top = module.partition(".")[0]
+        if top not in ("raftoral", "raftoral_repl") and (
+            top == package or not is_library(module, code.co_filename)
+        ):
+            found.append(Frame(_short(module, code.co_filename), line, code.co_name))
+    return found
+
+
+def _module(frame: FrameType) -> str:
+    """Return the name of a frame's module, also if it runs as ``__main__``."""
+    spec = frame.f_globals.get("__spec__")
+    return str(getattr(spec, "name", None) or frame.f_globals.get("__name__"))
+
+
+def _short(module: str, file: str) -> str:
+    """Return a file without the folders above its package, which are private."""
+    path, name = PurePath(file), module.replace(".", "/")
+    known = (f"{name}.py", f"{name}/__init__.py")
+    return next((each for each in known if path.as_posix().endswith(f"/{each}")), path.name)
