@@ -13,7 +13,7 @@ from raftoral.convert import fits, from_plain, to_plain
 from raftoral.errors import RaftoralError, WorkflowFailed
 from raftoral.ids import Millis
 from raftoral.replay.effects import Now, Random, Uuid
-from raftoral.replay.failures import failure_of, outcome_unknown, recorded, still_unknown
+from raftoral.replay.failures import concluded, failure_of, outcome_unknown, recorded, still_unknown
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -254,9 +254,7 @@ def attempted(
     """
     if not isinstance(outcome, BaseException):
         return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt)
-    failure = recorded(outcome)
-    if wait.unsure:
-        failure = still_unknown(failure)
+    failure = concluded(recorded(outcome), unsure=wait.unsure)
     options = wait.effect.options
     policy = options.policy
     seeking = options.outcome_of is not None and outcome_unknown(failure)

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import inspect
-import sys
-from pathlib import PurePath
-from traceback import walk_tb
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import pack
 from raftoral.convert import to_plain
 from raftoral.errors import Cancelled, CorruptionError, WorkflowFailed
+from raftoral.replay.frames import entry_package, own_frames
+from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
 
 if TYPE_CHECKING:
-    from types import CodeType, FrameType
-
     from raftoral.replay.history import Failure
     from raftoral.values import Value
 
@@ -29,7 +26,10 @@ _MAYBE_DONE: Final = frozenset(
         "HeartbeatTimeout", "Interrupted", "ProcessDied", "Timeout", "TimeoutError",
     }
 )  # fmt: skip
-"""The failures of attempts that may have worked: their answer was lost, or came too late."""
+"""The failures of attempts that may have worked: their answer was lost, or came too late.
+
+Never add a name: replays read this set. `raftoral.replay.outcomes` judges all other errors.
+"""
 
 _NOT_REACHED: Final = frozenset(
     {"ConnectionError", "ConnectionRefusedError", "Unavailable", "gaierror"}
@@ -53,9 +53,19 @@ def still_unknown(failure: Failure, *, whatever: bool = False) -> Failure:
     before; with ``whatever`` it always says so.
     """
     name, message, details, *where = failure
-    if not isinstance(details, dict) or not (whatever or name in _NOT_REACHED):
+    if not isinstance(details, dict):
+        return failure
+    if not (whatever or name in _NOT_REACHED or details.get("outcome") == UNREACHED):
         return failure
     return [name, message, {**details, "outcome": "unknown"}, *where]
+
+
+def concluded(failure: Failure, *, unsure: bool) -> Failure:
+    """Return the failure of an attempt as it is recorded; ``unsure`` if an earlier one may have worked."""
+    name, message, details, *rest = still_unknown(failure) if unsure else failure
+    if isinstance(details, dict) and details.get("outcome") == UNREACHED:
+        details = {key: value for key, value in details.items() if key != "outcome"}
+    return [name, message, details, *rest]
 
 
 def failure_of(error: BaseException) -> Failure:
@@ -94,40 +104,19 @@ def raised(error: BaseException) -> Failure:
     For activities only. Their failures are recorded once, while the lines of a workflow may have moved
     on another node.
     """
-    where = _storable(_last_line(error), WHERE_MAX)
-    return [*failure_of(error), where] if where else failure_of(error)
+    frames = own_frames(error, entry_package(error))
+    return [*judged(error), *(_storable(str(frame), WHERE_MAX) for frame in frames[-1:])]
 
 
-def _last_line(error: BaseException) -> str:
-    """Return ``shop.py:41 in charge``, empty if only code of ours raised the exception."""
-    frames = [(_module(frame), frame.f_code, line) for frame, line in walk_tb(error.__traceback__)]
-    frames = [each for each in frames if each[0].partition(".")[0] != "raftoral"]
-    if not frames:
-        return ""
-    # An application may be installed as a package, among libraries: its activity stands first.
-    own = frames[0][0].partition(".")[0]
-    module, code, line = [
-        each for each in frames if each[0].partition(".")[0] == own or not _is_library(*each)
-    ][-1]
-    return f"{_short(module, code.co_filename)}:{line} in {code.co_name}"
-
-
-def _module(frame: FrameType) -> str:
-    """Return the name of a frame's module, also if it runs as ``__main__``."""
-    spec = frame.f_globals.get("__spec__")
-    return str(getattr(spec, "name", None) or frame.f_globals.get("__name__"))
-
-
-def _is_library(module: str, code: CodeType, _line: int | None) -> bool:
-    installed = "site-packages" in code.co_filename or "dist-packages" in code.co_filename
-    return installed or module.partition(".")[0] in sys.stdlib_module_names
-
-
-def _short(module: str, file: str) -> str:
-    """Return a file without the folders above its package, which are private."""
-    path, name = PurePath(file), module.replace(".", "/")
-    known = (f"{name}.py", f"{name}/__init__.py")
-    return next((each for each in known if path.as_posix().endswith(f"/{each}")), path.name)
+def judged(error: BaseException) -> Failure:
+    """Return `failure_of` what an activity raised; its details say if the outcome is in doubt."""
+    failure: Any = failure_of(error)
+    outcome = outcome_of(error)
+    if outcome != FAILED and failure[0] not in (
+        _MAYBE_DONE if outcome == UNKNOWN else _NOT_REACHED
+    ):
+        failure[2]["outcome"] = outcome
+    return cast("Failure", failure)
 
 
 def _fields(error: BaseException) -> dict[str, Any]:

@@ -54,7 +54,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
 from raftoral.replay.effects import Span, Workflow, as_span
-from raftoral.replay.failures import as_error, failure_of, outcome_unknown
+from raftoral.replay.failures import as_error, failure_of, judged, outcome_unknown
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
@@ -473,7 +473,7 @@ class World:
     def _outcome(self, live: Live, path: str, attempt: Attempt) -> AttemptEnded:
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
-            failure = for_next_attempt(failure_of(attempt.outcome), context.pulse.told, context)
+            failure = for_next_attempt(judged(attempt.outcome), context.pulse.told, context)
             return AttemptEnded(path, as_error(failure))
         effect = attempt.effect
         definition = self._definition(live.core.run.name, live.core.run.version)

@@ -1,0 +1,221 @@
+"""Whether an attempt that raised may have done its work.
+
+Judged once, from the live exception, by the node that made the attempt. Replays read only the recorded verdict,
+so these tables may change in any release. Clients are known by package and class name; none is imported.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.replay.frames import is_library
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+UNKNOWN: Final = "unknown"
+"""The request may have been carried out: its response was lost or late."""
+
+UNREACHED: Final = "unreached"
+"""The request was not looked at, so the error says nothing about earlier attempts."""
+
+FAILED: Final = "failed"
+"""The work is not done."""
+
+_ERRORS_MAX: Final = 1_000
+
+
+def outcome_of(error: BaseException) -> str:
+    """Return `UNKNOWN`, `UNREACHED` or `FAILED` for an exception, with its causes and group members."""
+    verdicts, seen = set[str](), set[int]()
+    waiting = [(error, False)]
+    while waiting and len(seen) < _ERRORS_MAX:
+        each, connecting = waiting.pop()
+        if id(each) in seen:
+            continue
+        seen.add(id(each))
+        try:
+            stated = _stated(each)
+            verdict = stated or _judged(each, connecting=connecting)
+            inner = [] if stated else [*_inner(each)]
+        except Exception:  # noqa: S112  An exception whose attributes raise tells nothing.
+            continue
+        if verdict == UNKNOWN:
+            return UNKNOWN
+        verdicts.add(verdict)
+        waiting += [(one, connecting or verdict == UNREACHED) for one in inner]
+    if waiting:
+        return UNKNOWN
+    return UNREACHED if UNREACHED in verdicts else FAILED
+
+
+def _stated(error: BaseException) -> str:
+    """Return the outcome that an exception states itself; empty if it states none."""
+    details = getattr(error, "details", None)
+    stated = details.get("outcome") if isinstance(details, dict) else None
+    stated = stated or getattr(error, "outcome", None)
+    return stated if isinstance(stated, str) and stated in (UNKNOWN, UNREACHED, FAILED) else ""
+
+
+def _inner(error: BaseException) -> Iterator[BaseException]:
+    """Yield the errors that a traceback would show with this one, and those that it wraps."""
+    context = None if error.__suppress_context__ else error.__context__
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    for each in (error.__cause__, context, getattr(error, "reason", None), *error.args, *members):
+        if isinstance(each, BaseException):
+            yield each
+
+
+def _judged(error: BaseException, *, connecting: bool) -> str:
+    """Return the verdict of an exception's nearest known class; empty if there is none.
+
+    Below a failure to connect, a socket's timeout or reset is part of ``connecting``. A client's own error there
+    belongs to an earlier request.
+    """
+    kinds = type(error).__mro__
+    for kind in kinds:
+        package = kind.__module__.partition(".")[0]
+        rule = _RULES.get(package, {}).get(kind.__name__)
+        if rule is not None:
+            if connecting and package in (*sys.stdlib_module_names, "anyio"):
+                return ""
+            if verdict := rule if isinstance(rule, str) else rule(error):
+                return verdict
+    return "" if connecting else next(filter(None, map(_by_name, kinds)), "")
+
+
+def _by_name(kind: type) -> str:
+    """Judge the errors of clients that are not listed by what they are commonly called."""
+    module = sys.modules.get(kind.__module__)
+    if not is_library(kind.__module__, getattr(module, "__file__", None) or ""):
+        return ""
+    if re.search(r"(Connect|Connection|Pool)Time(d?[Oo])ut|ConnectError", kind.__name__):
+        return UNREACHED
+    lost = r"Time(d?[Oo])ut|DeadlineExceeded|Disconnect|Connection(Closed|Lost|Reset)"
+    return UNKNOWN if re.search(lost, kind.__name__) else ""
+
+
+def _status(status: object) -> str:
+    """A gateway's 502 or 504 reports a lost response; with 408, 429 or 503 no request was processed."""
+    return UNKNOWN if status in (502, 504) else UNREACHED if status in (408, 429, 503) else FAILED
+
+
+def _response(error: Any) -> str:
+    return _status(getattr(error.response, "status_code", None))
+
+
+def _os(error: OSError) -> str:
+    no_route = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
+    return UNREACHED if error.errno in no_route or "Connect call failed" in str(error) else ""
+
+
+def _unless(connecting: str) -> Callable[[Any], str]:
+    """For clients with one class for both: a broken connection, unless the message matches."""
+    return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
+
+
+def _grpc(error: Any) -> str:
+    code, details = error.code().name, error.details() or ""
+    if code == "UNAVAILABLE":
+        return _unless("failed to connect|resol(ution|ving)|lookup failed")(details)
+    lost = code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details
+    return UNKNOWN if lost else UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
+
+
+def _postgres(error: Any) -> str:
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    if state is None:
+        return _unless(
+            "connection failed|connection is (bad|closed)|connection to server (at|on)|could not connect"
+            "|could not translate|failed to resolve"
+        )(error)
+    if state in ("08001", "08004", "53300", "57P03"):
+        return UNREACHED
+    return UNKNOWN if state.startswith("08") or state in ("40003", "57P01", "57P02") else FAILED
+
+
+def _mysql(error: Any) -> str:
+    number = error.args[0]
+    return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
+
+
+def _rules(unknown: str = "", unreached: str = "", **judged: Callable[[Any], str]) -> Any:
+    listed = dict.fromkeys(unknown.split(), UNKNOWN) | dict.fromkeys(unreached.split(), UNREACHED)
+    return {**listed, **judged}
+
+
+_HTTPX: Final = _rules(
+    "TimeoutException NetworkError RemoteProtocolError DecodingError",
+    "ConnectError ConnectTimeout PoolTimeout ProxyError",
+    HTTPStatusError=_response,
+)
+_MODEL_API: Final = _rules(APIStatusError=_response, APITimeoutError=lambda _: FAILED)
+"""Their timeouts are judged by the cause, which says whether a connection was made."""
+
+_RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
+    "builtins": _rules(
+        "TimeoutError BrokenPipeError ConnectionAbortedError ConnectionResetError",
+        "ConnectionRefusedError",
+        ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
+        OSError=_os,
+    ),
+    "asyncio": _rules("IncompleteReadError"),
+    "concurrent": _rules("BrokenProcessPool"),
+    "http": _rules("BadStatusLine IncompleteRead"),
+    "imaplib": _rules("abort"),
+    "smtplib": _rules("SMTPServerDisconnected", "SMTPConnectError"),
+    "socket": _rules(unreached="gaierror herror"),
+    "ssl": _rules("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
+    "subprocess": _rules("TimeoutExpired"),
+    # `urlopen` wraps only what fails before the request is sent completely.
+    "urllib": _rules("ContentTooShortError", "URLError", HTTPError=lambda e: _status(e.code)),
+    "raftoral": _rules("ProposalUnknown NodeStopped", "Unavailable"),
+    "aiohttp": _rules(
+        "ClientConnectionError ClientPayloadError",
+        "ClientConnectorError ClientSSLError ConnectionTimeoutError",
+        ClientResponseError=lambda error: _status(error.status),
+    ),
+    "anthropic": _MODEL_API,
+    "anyio": _rules("BrokenResourceError EndOfStream IncompleteRead"),
+    "asyncpg": _rules(PostgresError=_postgres),
+    "botocore": _rules(
+        "HTTPClientError IncompleteReadError",
+        "ConnectionError",
+        ClientError=lambda error: _status(error.response["ResponseMetadata"]["HTTPStatusCode"]),
+    ),
+    "grpc": _rules(RpcError=_grpc),
+    "httpcore": _HTTPX,
+    "httpcore2": _HTTPX,
+    "httpx": _HTTPX,
+    "httpx2": _HTTPX,
+    "MySQLdb": _rules(OperationalError=_mysql),
+    "openai": _MODEL_API,
+    "psycopg": _rules(
+        unreached="ConnectionTimeout",
+        OperationalError=_postgres,
+        Error=lambda error: _postgres(error) if error.sqlstate else FAILED,
+    ),
+    "psycopg2": _rules(OperationalError=_postgres),
+    "psycopg_pool": _rules(unreached="PoolClosed PoolTimeout TooManyRequests"),
+    "pymongo": _rules(
+        "AutoReconnect WTimeoutError", "ServerSelectionTimeoutError WaitQueueTimeoutError"
+    ),
+    "pymysql": _rules(OperationalError=_mysql),
+    "redis": _rules(
+        unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
+        ConnectionError=_unless("connecting to|No connection available"),
+        TimeoutError=_unless("connecting to"),
+    ),
+    # Its ConnectionError wraps the error of urllib3 that says which it was.
+    "requests": _rules(
+        "Timeout ChunkedEncodingError ContentDecodingError",
+        "ConnectTimeout ProxyError",
+        HTTPError=_response,
+    ),
+    "urllib3": _rules(
+        "TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"
+    ),
+}
