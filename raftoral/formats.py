@@ -43,6 +43,9 @@ NEEDS: Final = {
     "addtoken": 2,
     "revoke": 2,
     "codec": 2,  # No value is sealed before this is committed.
+    "start.rules": 3,
+    "settle.rules": 3,
+    "event:run.rules": 3,
     # These two begin a format, so they are only written where every node can read it.
     "form.format": OLDEST,
     "format": OLDEST,

@@ -61,7 +61,7 @@ class StartRun(Command):
     the leader of its group, since what it settles has the shortest way; 0 if that is not known.
     ``retention`` says how long history and result are kept after the end, ``id_retention`` how long
     the id stays taken, which is never shorter. With a ``queue`` the run waits there, as ``key`` and with
-    ``priority``, before it begins.
+    ``priority``, before it begins. ``rules`` are those that the run follows (`raftoral.replay.rules`).
 
     A copy joins the run that the first command began: for a user's request the policy does not
     matter then, for a child's start the version does not matter.
@@ -84,6 +84,7 @@ class StartRun(Command):
     queue: str = ""
     key: str = ""
     priority: int = 0
+    rules: int = 0
 
 
 @command
@@ -95,7 +96,8 @@ class Settle(Command):
     else takes its place in the history, the length fits again and the digest does not.
 
     ``caught_up``: with these events the history holds all that the code yields because of the
-    history so far; only then may there be no events.
+    history so far; only then may there be no events. If they end in `ContinuedAsNew`, the next generation
+    follows ``rules``, unless the run has newer ones.
     """
 
     tag = "settle"
@@ -105,6 +107,7 @@ class Settle(Command):
     chain: bytes
     events: list[bytes]
     caught_up: bool = False
+    rules: int = 0
 
 
 @command

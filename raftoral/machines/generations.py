@@ -58,12 +58,15 @@ FORK_BYTES_MAX: Final = 384 * 1024
 
 
 # ------------------------------------------------------------------ restart
-def restart(step: Step, run: Run, event: ContinuedAsNew) -> Run:
+def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     """Begin the next generation of a run with another input (semantics 7.1).
 
     Mailboxes and the ids seen stay, so does its owner. Timers, callbacks and searched cells go;
     children are closed by their policy.
     """
+    started = history.decode(runs.event(step.txn, run, Position(0)))
+    assert isinstance(started, RunStarted), "it is the first event of each history"
+    rules = max(started.rules, starting.checked_rules(rules))
     children.leave_all(step, run)
     _clear(step, run)
     layout.clear(step.txn, layout.again_key(run.id, ""))
@@ -85,6 +88,7 @@ def restart(step: Step, run: Run, event: ContinuedAsNew) -> Run:
             step.now,
             "" if parent is None else parent.id,
             begun.generation,
+            rules,
         )
     ]
     if run.paused is not None:
@@ -258,8 +262,12 @@ def adopt(step: Step, command: commands.Adopt) -> Result:
         id_retention=command.id_retention,
     )
     run = owners.housed(step, run)
-    events[0] = RunStarted(
-        run.name, run.version, run.meaning_hash, started.input, step.now, "", run.generation
+    events[0] = started._replace(
+        version=run.version,
+        meaning_hash=run.meaning_hash,
+        at=step.now,
+        parent="",
+        generation=run.generation,
     )
     _rebuild(step, run, events)
     times = [Millis(min(at, step.now)) for at in command.times]

@@ -47,7 +47,7 @@ def settle(step: Step, command: commands.Settle) -> Result:
         grown = ended(step, grown, last)
     grown = grow(step, run, grown, command.events)
     if isinstance(last, history.ContinuedAsNew):
-        grown = generations.restart(step, grown, last)
+        grown = generations.restart(step, grown, last, command.rules)
     return ["ok", grown.length]
 
 

@@ -35,6 +35,7 @@ from raftoral.replay import history
 from raftoral.replay.effects import check_key
 from raftoral.replay.effects.queues import PRIORITY_LAST
 from raftoral.replay.history import RunEnded
+from raftoral.replay.rules import is_known
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
@@ -73,6 +74,7 @@ def start(step: Step, command: commands.StartRun) -> Result:
         step.now,
         "" if parent is None else parent.id,
         run.generation,
+        checked_rules(command.rules),
     )
     event = history.encode(started, floats=True)
     events = [event]
@@ -85,6 +87,13 @@ def start(step: Step, command: commands.StartRun) -> Result:
     runs.put(step.txn, run, None)
     step.events.append(RunCreated(run, event))
     return ["ok", "started", run.version]
+
+
+def checked_rules(number: int) -> int:
+    """Return the number of the rules that a command names; `UsageError` if there are none."""
+    if not is_known(number):
+        raise UsageError(f"there are no rules with the number {number}")
+    return number
 
 
 def in_queue(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:

@@ -945,6 +945,7 @@ class RunOwner:
             options.token,
             pulse,
             memory=self._memory(wait),
+            rules=wait.rules,
         )
 
     def _memory(self, wait: ComputeWait) -> Memory:

@@ -60,6 +60,7 @@ from raftoral.replay.history import (
 from raftoral.replay.joins import Branch, Join
 from raftoral.replay.outbox import Outbox
 from raftoral.replay.packing import call_bytes, end_bytes, failed_bytes, set_bytes
+from raftoral.replay.rules import CURRENT
 from raftoral.replay.text import short
 from raftoral.replay.waits import (
     CallbackWait,
@@ -139,6 +140,7 @@ class Advancing:
         self.ended = False
         self.restarting = False
         self.started: RunStarted | None = None
+        self.rules = CURRENT
         self.cells: dict[str, Cell[Any]] = {}
         self.committed: dict[str, bytes] = {}
         self.body: Body | None = None
@@ -338,6 +340,7 @@ class Advancing:
                     unsure=sought is not None,
                     since=self._ahead.heard,
                     parts=parts,
+                    rules=self.rules,
                 )
             case Sleep(_, key) | SleepUntil(_, key):
                 wait = TimerWait(self._path(branch, key, "sleep"), effect)

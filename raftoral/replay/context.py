@@ -11,6 +11,7 @@ from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, LimitExceeded, UsageError
 from raftoral.replay.history import PARTS_TO_REDO
 from raftoral.replay.memory import Memory
+from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,6 +71,7 @@ class ActivityContext:
     pulse: Pulse = field(default_factory=Pulse, repr=False, compare=False)
     part: str = ""
     memory: Memory = field(default_factory=Memory, repr=False, compare=False)
+    rules: Rules = field(default=CURRENT, repr=False, compare=False)
 
     @property
     def idempotency_key(self) -> str:

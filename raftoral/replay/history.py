@@ -29,6 +29,7 @@ from raftoral.codec import (
     unpack_trusted,
 )
 from raftoral.errors import CorruptionError, ReleaseTooOld
+from raftoral.replay.rules import is_known
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -67,7 +68,7 @@ DUE_MAX: Final = 253_402_300_799_999
 
 
 class RunStarted(NamedTuple):
-    """The first event: which definition runs, on what, since when."""
+    """The first event: which definition runs, on what, since when, and by which `raftoral.replay.rules`."""
 
     name: str
     version: int
@@ -76,6 +77,7 @@ class RunStarted(NamedTuple):
     at: Millis
     parent: str
     generation: int
+    rules: int = 0
 
 
 class CellSet(NamedTuple):
@@ -565,8 +567,8 @@ def _fits(event: Event) -> bool:
     match event:
         case ActivityEnded(str(), bytes(), bool(ok), value, int()):  # The most common first.
             return ok or _is_failure(value)
-        case RunStarted(str(), int(), str(), _, int(), str(), int()):
-            return True
+        case RunStarted(str(), int(), str(), _, int(), str(), int(), rules):
+            return is_known(rules)
         case (
             CellSet(str(), _)
             | HeartbeatNoted(str(), _)

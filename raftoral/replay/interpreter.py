@@ -71,6 +71,7 @@ from raftoral.replay.history import (
     too_long,
 )
 from raftoral.replay.packing import call_bytes
+from raftoral.replay.rules import rules_of
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -223,7 +224,7 @@ class Replay(Advancing):
     def _on_started(self, event: RunStarted, data: bytes) -> None:
         if self.started is not None:
             raise self._divergence(event, self.root)
-        self.started = event
+        self.started, self.rules = event, rules_of(event.rules)
         self._ahead.passed(data)
         try:
             self.body = self._begin_body(event)

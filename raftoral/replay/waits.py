@@ -20,6 +20,7 @@ from raftoral.replay.effects import (
     as_span,
 )
 from raftoral.replay.history import DUE_MAX
+from raftoral.replay.rules import CURRENT, Rules
 from raftoral.replay.wording import describe_call
 from raftoral.values import millis_of, millis_since_epoch
 
@@ -67,6 +68,7 @@ class ComputeWait:
     parts: dict[str, Position] = field(default_factory=dict)
     redo: set[str] = field(default_factory=set)
     forgiven: int = 0
+    rules: Rules = CURRENT
 
     def count_lost(self, owners: tuple[Millis, ...]) -> None:
         """Count the attempts whose owners were lost since the last failure; again changes nothing."""

@@ -58,6 +58,7 @@ from raftoral.replay.failures import as_error, failure_of, judged, outcome_unkno
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
+from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.history.rhx import exported
@@ -245,6 +246,7 @@ class World:
             policy,
             parent,
             self._loader.search(definition),
+            rules=CURRENT.number,
         )
 
     def signal(

@@ -15,6 +15,7 @@ from raftoral.machines import management
 from raftoral.machines.commands import JOIN, StartRun
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
+from raftoral.replay.rules import Rules, for_new_runs
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -65,7 +66,12 @@ class Starts:
             request,
             self.routing.owner_of_new(run_id),
             *self.retention(definition),
+            rules=self.rules().number,
         )
+
+    def rules(self) -> Rules:
+        """Return the rules of a run that starts now."""
+        return for_new_runs(management.cluster_format(self.routing.topology))
 
     def retention(self, definition: Definition) -> tuple[Millis, Millis]:
         """Return how long a run's history and its id are kept: as its workflow says, or this node."""

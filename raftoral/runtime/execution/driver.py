@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from asyncio import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -38,6 +38,7 @@ from raftoral.owner.core import (
 from raftoral.replay.context import Pulse
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.history import Remembered, encode
+from raftoral.replay.rules import CURRENT
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
 if TYPE_CHECKING:
@@ -154,12 +155,13 @@ class Driver:
         for path, at in ready.wake:
             self._alarms.later(live.id, path, at)
         if ready.settle is not None:
-            settlement = (live, ready.settle, ready.round)
+            settle = self._with_rules(live, ready.settle)
+            settlement = (live, settle, ready.round)
             if live.vault is None:
                 assert not live.core.run.encrypted, "without the codec a run has no replay"
                 self._settlements.append(settlement)
             else:
-                live.vault.submit(ready.settle, partial(self._answered, [settlement]))
+                live.vault.submit(settle, partial(self._answered, [settlement]))
         for command in ready.aside:
             self._port.submit(command.encode(), partial(self._heard, live))
         if ready.park is not None:
@@ -214,6 +216,14 @@ class Driver:
             live.give_up(path)
         live.core.step(QueueAnswered(path, held))
         self._attempted([live.id])
+
+    def _with_rules(self, live: Live, settle: Settle) -> Settle:
+        """Return a settlement by which a run that continues as new gets the current rules, if all nodes know them."""
+        replay = live.core.replay
+        if replay is None or not replay.restarting or replay.rules is CURRENT:
+            return settle
+        newer = replace(settle, rules=CURRENT.number)
+        return settle if self._port.refusal(newer.encode()) else newer
 
     def _begin(self, live: Live, wait: ComputeWait) -> None:
         path = wait.path
