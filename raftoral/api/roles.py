@@ -12,7 +12,8 @@ import threading
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_WORKER: Final = "raftoral.runtime.execution.worker"
+_HELPERS: Final = ("raftoral.runtime.execution.worker", "raftoral_repl.serving")
+"""The main modules of the processes that a node starts."""
 
 
 class Startup(NamedTuple):
@@ -30,7 +31,7 @@ def startup() -> Startup:
     apps = getattr(sys.modules.get("django.apps"), "apps", None)
     if apps is None or apps.ready or not apps.loading:
         return Startup()
-    if getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "") == _WORKER:
+    if getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "") in _HELPERS:
         return Startup(deferred=True, client=True)
     arguments = _command_line()
     if arguments is None:

@@ -12,7 +12,7 @@ import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 __all__ = ["main"]
 
@@ -22,13 +22,22 @@ GRACE_S = 1.0
 CUT_OFF = "raftoral: ends in the middle of activities that did not end when they were told to"
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code; errors are one message on stderr."""
+def main(
+    argv: Sequence[str] | None = None,
+    *,
+    defaults: Mapping[str, Mapping[str, object]] | None = None,
+    ends_process: bool = False,
+) -> int:
+    """Run one command and return its exit code; errors are one message on stderr.
+
+    ``defaults`` replace those of the commands' parameters. Without ``argv``, or with ``ends_process``, the caller
+    exits afterwards.
+    """
     import gc
     import os
 
     try:
-        code = _run(argv)
+        code = _run(argv, defaults)
         if not sys.stdout.closed:  # the language server closes it
             sys.stdout.flush()
     except BrokenPipeError:
@@ -37,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     finally:
         gc.enable()  # see `cli.sources`
-    if argv is None:
+    if argv is None or ends_process:
         _leave_threads(code)
         # The process ends, and with it all that it made: the interpreter's last look for garbage
         # would take a tenth of a short command.
@@ -63,13 +72,13 @@ def _leave_threads(code: int) -> None:
         os._exit(code)
 
 
-def _run(argv: Sequence[str] | None) -> int:
+def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> int:
     from raftoral.cli.root import app_for
     from raftoral.errors import RaftoralError
 
     words = sys.argv[1:] if argv is None else list(argv)
     try:
-        app_for(words)(args=words, prog_name="raftoral")
+        app_for(words)(args=words, prog_name="raftoral", default_map=defaults)
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except RaftoralError as error:

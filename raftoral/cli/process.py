@@ -19,13 +19,14 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
 
-def run_until_signal(app: str | None, options: dict[str, Any]) -> None:
+def run_until_signal(app: str | None, options: dict[str, Any], *, shared: bool = False) -> None:
     """Start a node, say where it serves, and stop it cleanly on SIGINT or SIGTERM.
 
     Activities that do not end in the time of grace keep the process for a second more: then it ends, and
-    with it whatever they do. Until then no other node begins the same steps.
+    with it whatever they do. Until then no other node begins the same steps. If the data folder is ``shared``
+    and in use, this process stands by to take it over.
     """
-    asyncio.run(until_signal(_serve(app, options), options["stop_grace"]))
+    asyncio.run(until_signal(_serve(app, options, shared), options["stop_grace"]))
 
 
 async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
@@ -74,11 +75,11 @@ def _leave(problem: BaseException | None) -> NoReturn:
     os._exit(0 if problem is None else 1)
 
 
-async def _serve(app: str | None, options: dict[str, Any]) -> None:
+async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None:
     raise_limit()
     registry = load_app(app) if app else None
     node = Node(registry, **options)
-    node.shared = False  # Who starts a node means a new one.
+    node.shared = shared
     async with node:
         print(await announcement(node), flush=True)
         # Until a signal cancels this, the disk fails under the node, or it leaves the cluster.

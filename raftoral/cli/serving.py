@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextvars import ContextVar
 from inspect import Parameter, Signature
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -24,9 +25,26 @@ from raftoral.runtime.settings import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from raftoral.runtime.settings import Setting
+
+project: ContextVar[Mapping[str, Any] | None] = ContextVar("project", default=None)
+"""The settings of the Django project that runs this command. Only an option overrides them."""
+
+
+def _with_project(found: list[Found]) -> list[Found]:
+    given = project.get() or {}
+    return [
+        Found(each.setting, _plain(given[each.setting.name]), "the project")
+        if each.setting.name in given and each.source != "argument"
+        else each
+        for each in found
+    ]
+
+
+def _plain(value: object) -> object:
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
 def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
@@ -35,7 +53,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     def called(**given: Any) -> None:
         own = {name: given.pop(name) for name in parameters if name != "found"}
         try:
-            found = find(given, os.environ)
+            found = _with_project(find(given, os.environ))
         except UsageError as error:
             refuse(str(error))
         command(found, **own)
@@ -118,6 +136,6 @@ def _run(found: list[Found]) -> None:
     logs.set_up("info")
     app = next(each.value for each in found if each.setting.name == "app")
     try:
-        run_until_signal(app, arguments(found))
+        run_until_signal(app, arguments(found), shared=project.get() is not None)
     except UsageError as error:
         refuse(str(error))

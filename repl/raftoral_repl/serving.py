@@ -30,6 +30,7 @@ from raftoral.lang.source import Source
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import Definition, changes, declared_errors
+from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.workers import LENGTH, MAIN
 from raftoral.runtime.views import WorkflowView
 from raftoral_repl.python import PythonCode
@@ -71,6 +72,7 @@ class Deployed:
     def _imported(self) -> Any:
         if not self.module or "<" in self.qualname:
             raise UsageError("this node does not have it at the top level of a module")
+        django_support.set_up()
         if self.module != "__main__":
             return importlib.import_module(self.module)
         # A look at a page must not run somebody's script a second time.

@@ -30,6 +30,7 @@ from raftoral.replay.context import ActivityContext, attempt_context, for_next_a
 from raftoral.replay.failures import as_error, raised
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import visible
+from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.tally import Tally
 from raftoral.runtime.execution.threads import Threads, is_due_to_exit
 from raftoral.runtime.execution.workers import Job, Workers, request_of
@@ -240,6 +241,8 @@ class Attempts:
         attempt.call = partial(function, *args, **kwargs)
         if plugins := self._registry.interceptors:
             attempt.call = intercepted(attempt.call, plugins, attempt.variables[attempting])
+        if django_support.in_use():
+            attempt.call = django_support.like_a_request(attempt.call)
         attempt.variables.run(attempt_context.set, attempt.context)
         if inspect.iscoroutinefunction(function):
             self._to_application(attempt)

@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 import threading
+from functools import partial
 from time import monotonic
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, cast
@@ -28,6 +29,7 @@ from raftoral.replay.effects import Activity
 from raftoral.replay.failures import raised
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
+from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.workers import LENGTH, MAIN, framed
 
 if TYPE_CHECKING:
@@ -122,7 +124,8 @@ class Worker:
         try:
             function = _find(*place)
             args, kwargs = _typed(function, *cast("list[Any]", unpack(arguments)))
-            value = function(*args, **kwargs)
+            call = partial(function, *args, **kwargs)
+            value = django_support.like_a_request(call)() if django_support.in_use() else call()
             ok, data = True, result_bytes(name, function if typed else None, value)
         except BaseException as error:
             trace = "".join(format_exception(error)).encode("utf-8", "replace")
@@ -137,6 +140,7 @@ class Worker:
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
     """Return the function of an activity; `WorkflowFailed` if it is not to be found here."""
     try:
+        django_support.set_up()
         found: Any = _main(file) if module == "__main__" else importlib.import_module(module)
         for part in qualname.split("."):
             found = getattr(found, part)

@@ -23,6 +23,7 @@ from raftoral.codec import pack, pack_record, unpack, unpack_record
 from raftoral.convert import to_plain
 from raftoral.errors import CorruptionError
 from raftoral.replay.history import EVENT_BYTES_MAX
+from raftoral.runtime.execution import django_support
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -191,6 +192,7 @@ class _Worker(asyncio.Protocol):
                 [sys.executable, "-m", "raftoral.runtime.execution.worker", str(theirs.fileno())],
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
+                env=django_support.environment(),
                 # So that Ctrl-C reaches the node only, which then ends its workers.
                 start_new_session=True,
             )

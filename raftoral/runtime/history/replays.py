@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.codec import record_reader, unpack_record
 from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable
 from raftoral.ids import GroupId, RunId
+from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.workers import LENGTH, framed
 from raftoral.runtime.views import ReplayView, WorkflowView
 
@@ -124,6 +125,7 @@ class _Process:
                 [sys.executable, "-P", "-m", "raftoral_repl.serving", str(theirs.fileno())],
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
+                env=django_support.environment(),
                 stdout=subprocess.DEVNULL,
                 process_group=0,  # So that Ctrl-C reaches the node only.
             )

@@ -1,0 +1,97 @@
+"""Gives activities what Django gives requests, if the application has set Django up.
+
+Connections are checked before an attempt and closed after it, and helper processes run `django.setup()`.
+A process that does not use Django never imports it here.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import os
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+log = logging.getLogger("raftoral.activities")
+
+_DATABASES: Final = "_RAFTORAL_DJANGO_DATABASES"
+"""Asks a helper process to set Django up. It holds the databases' names, which a test runner changes."""
+
+
+def in_use() -> bool:
+    """Return whether `django.setup()` has been called in this process."""
+    module = sys.modules.get("django.apps")
+    return module is not None and getattr(getattr(module, "apps", None), "loading", False)
+
+
+def like_a_request(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Return the call of an activity, with the cleanup that a request gets."""
+
+    async def on_loop(work: Callable[[], Any] = call) -> Any:
+        from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+
+        async with ThreadSensitiveContext() as context:  # type: ignore[no-untyped-call]
+            try:
+                return await work()
+            finally:
+                # The context has a thread only if the activity called synchronous code.
+                if context in SyncToAsync.context_to_thread_executor:
+                    await sync_to_async(_clean_up)(thread_ends=True)
+
+    def in_thread() -> Any:
+        _clean_up()
+        try:
+            result = call()
+        finally:
+            _clean_up()
+        # A plain function around a coroutine function does its work only when that is awaited.
+        return on_loop(lambda: result) if inspect.isawaitable(result) else result
+
+    return on_loop if inspect.iscoroutinefunction(call) else in_thread
+
+
+def _clean_up(*, thread_ends: bool = False) -> None:
+    """Do what Django's request signals do. An error here must not change the outcome of the attempt."""
+    try:
+        if (db := sys.modules.get("django.db")) is not None:
+            db.reset_queries()
+            if thread_ends:
+                db.connections.close_all()
+            else:
+                db.close_old_connections()
+        if (cache := sys.modules.get("django.core.cache")) is not None:
+            cache.close_caches()
+    except Exception:
+        log.warning("cannot close Django's connections", exc_info=True)
+
+
+def environment() -> dict[str, str] | None:
+    """Return the environment for a helper process that imports the application; None to inherit this one's."""
+    if not in_use():
+        return None
+    from django.conf import settings
+
+    module = getattr(settings, "SETTINGS_MODULE", None) or os.environ.get("DJANGO_SETTINGS_MODULE")
+    if module in (None, "__main__"):
+        return None  # `settings.configure()`: only the application's own modules can repeat that.
+    names = {alias: str(db["NAME"]) for alias, db in settings.DATABASES.items() if db.get("NAME")}
+    return {**os.environ, "DJANGO_SETTINGS_MODULE": str(module), _DATABASES: json.dumps(names)}
+
+
+def set_up() -> None:
+    """In a helper process: set Django up as its parent has, unless that is done or not needed."""
+    names = os.environ.get(_DATABASES)
+    if names is None:
+        return
+    import django
+    from django.conf import settings
+
+    for alias, name in json.loads(names).items():
+        if alias in settings.DATABASES:
+            settings.DATABASES[alias]["NAME"] = name
+    django.setup()
+    del os.environ[_DATABASES]
