@@ -5,11 +5,12 @@
 workflow or an activity failed. A bug in Raftoral itself is an `AssertionError`, not one of these.
 
 Each error has a stable ``code`` that crosses the HTTP boundary, and a message that says what to do.
+What a message quotes from a run is kept apart from the explanation, so that it can be hidden from a caller.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,6 +23,26 @@ class RaftoralError(Exception):
     """The base class of all errors. ``code`` never changes; the message is for people."""
 
     code: ClassVar[str] = "error"
+    _parts: tuple[str, str] | None = None
+    _fallback: ClassVar[str] = ""
+    """Set by classes that often quote a run: their explanation, unless `quoting` has divided the message."""
+
+    @property
+    def explanation(self) -> str:
+        """The message without what it quotes from a run."""
+        return self._parts[0] if self._parts else self._fallback or str(self)
+
+    @property
+    def quoted(self) -> str:
+        """The part of the message that can hold a run's data."""
+        return self._parts[1] if self._parts else self._fallback and str(self)
+
+    def quoting(self, text: str) -> Self:
+        """Declare that the message has no data of a run, and append ``text``, which may; return this error."""
+        self._parts = str(self), text
+        if text:
+            self.args = (f"{self}: {text}",)
+        return self
 
 
 # ------------------------------------------------------------------ the caller's turn
@@ -80,6 +101,7 @@ class RunConflict(UsageError):
     """Another workflow or input has this run id, or the state of the run does not allow the request."""
 
     code = "run_conflict"
+    _fallback = "the state of the run does not allow this"
 
 
 class RunEnded(UsageError):
@@ -95,6 +117,7 @@ class RunParked(UsageError):
     """
 
     code = "run_parked"
+    _fallback = "the run is parked"
 
 
 class UnknownCallback(UsageError):
@@ -254,11 +277,13 @@ class CorruptionError(RaftoralError):
 class WorkflowFailed(RaftoralError):
     """A workflow or an activity failed: the name, the message and the ``details`` of its error.
 
-            Raised in a workflow at the step whose activity failed, after all retries. Workflows and
-        activities raise it to fail on purpose. ``attempts`` is the number of attempts of the activity,
-        0 for other failures.
-        ``where`` is the last line of the activity's own code that raised it, such as
+    Raised in a workflow at the step whose activity failed, after all retries. Workflows and
+    activities raise it to fail on purpose. ``attempts`` is the number of attempts of the activity,
+    0 for other failures. ``where`` is the last line of the activity's own code that raised it, such as
     ``shop.py:41 in charge``; empty if that is not known.
+
+    The ``name`` is a constant such as ``CardDeclined``. Every reader of the run sees it, also without
+    the scope ``values``, so data belongs in ``message`` or ``details``.
     """
 
     code = "workflow_failed"
@@ -273,6 +298,7 @@ class WorkflowFailed(RaftoralError):
         where: str = "",
     ) -> None:
         super().__init__(f"{name}: {message}" if message else name)
+        self._parts = name, message
         self.name = name
         self.message = message
         self.details: dict[str, Value] = dict(details or {})
@@ -292,6 +318,7 @@ class QueryFailed(RaftoralError):
     """A query of a workflow raised an error, or returned a value that cannot be sent."""
 
     code = "query_failed"
+    _fallback = "the query failed"
 
 
 class Cancelled(BaseException):
@@ -310,6 +337,7 @@ class NonDeterminismError(RaftoralError):
     """The code does not repeat what the history has recorded; ``where`` is the line that differs."""
 
     code = "non_determinism"
+    _fallback = "the code does not repeat the history"
 
     def __init__(
         self, run_id: RunId, position: Position, recorded: str, yielded: str, where: str = ""
@@ -317,6 +345,10 @@ class NonDeterminismError(RaftoralError):
         at = f"\n  at {where}" if where else ""
         super().__init__(
             f"run {run_id}, step {position}: history has {recorded}, the code yields {yielded}{at}"
+        )
+        self._parts = (
+            f"run {run_id}, step {position}: the code does not repeat the history",
+            f"history has {recorded}, the code yields {yielded}{at}",
         )
         self.run_id = run_id
         self.position = position
@@ -333,3 +365,52 @@ def plain_kinds(root: type[RaftoralError] = RaftoralError) -> dict[str, type[Raf
         if child.__module__ == __name__:
             found |= plain_kinds(child)
     return found
+
+
+_FIELDS: dict[type[RaftoralError], tuple[str, ...]] = {
+    WorkflowFailed: ("name", "details", "attempts", "where"),
+    NotLeader: ("leader",),
+    NonDeterminismError: ("run_id", "position", "recorded", "yielded", "where"),
+}
+"""The attributes that cross a boundary; each is also an argument of the constructor."""
+
+
+def to_fields(error: RaftoralError) -> dict[str, Any]:
+    """Return an error as plain fields, for clients and other nodes. Empty ones are left out."""
+    found: dict[str, Any] = {"code": error.code, "message": str(error)}
+    if isinstance(error, WorkflowFailed):
+        found |= {"name": error.name, "details": error.details}
+    elif error.quoted or error._fallback:  # noqa: SLF001
+        found["explanation"] = error.explanation
+    names = ("quoted", *_field_names(type(error)))
+    values = {name: getattr(error, name, None) for name in names}
+    return found | {name: value for name, value in values.items() if value or name == "position"}
+
+
+def from_fields(fields: Mapping[str, Any]) -> RaftoralError:
+    """Return the error that `to_fields` described; a `RaftoralError` if this release does not know its code."""
+    kind = _kinds(RaftoralError).get(str(fields.get("code")), RaftoralError)
+    message, quoted = str(fields.get("message")), str(fields.get("quoted", ""))
+    known = {name: fields[name] for name in _field_names(kind) if name in fields}
+    if issubclass(kind, WorkflowFailed):
+        if "name" not in known:  # Releases up to 0.3 send ``name: message`` as one string.
+            known["name"], _, quoted = message.partition(": ")
+        return kind(message=quoted, **known)
+    error = kind.__new__(kind, message)  # The constructor would write the message anew.
+    vars(error).update(dict.fromkeys(_field_names(kind), None if kind is NotLeader else "") | known)
+    if "explanation" in fields:
+        error._parts = str(fields["explanation"]), quoted  # noqa: SLF001
+    return error
+
+
+def _field_names(kind: type[RaftoralError]) -> tuple[str, ...]:
+    return next((names for base, names in _FIELDS.items() if issubclass(kind, base)), ())
+
+
+def _kinds(root: type[RaftoralError]) -> dict[str, type[RaftoralError]]:
+    """Return the library's errors by code; a subclass without a code of its own is its base."""
+    found: dict[str, type[RaftoralError]] = {}
+    for child in root.__subclasses__():
+        if child.__module__ == __name__:
+            found |= _kinds(child)
+    return found | {root.code: root}

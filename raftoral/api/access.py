@@ -3,25 +3,16 @@
 from __future__ import annotations
 
 import logging
-import re
 import ssl
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from starlette.responses import Response
 
 from raftoral import errors
 from raftoral.api import bodies
-from raftoral.runtime.views import (
-    AttentionView,
-    ClusterView,
-    DefinitionView,
-    ErrorView,
-    ReplayView,
-    RunView,
-    ScheduleView,
-    StopView,
-    WarningView,
-)
+from raftoral.runtime.redaction import redact, redact_error, restate
 from raftoral.security.names import node_of
 from raftoral.security.tls import serial_of
 from raftoral.security.tokens import SCOPES, digest_of, without_tokens
@@ -37,14 +28,6 @@ audit = logging.getLogger("raftoral.audit")
 
 PEER: Final = "raftoral.peer"
 """Where the node's own server puts the `Peer` of a connection, in the state of a request."""
-
-_QUOTE_RUNS: Final = (
-    errors.WorkflowFailed,
-    errors.RunConflict,
-    errors.RunParked,
-    errors.QueryFailed,
-    errors.RunEnded,
-)
 
 
 class Peer(NamedTuple):
@@ -77,19 +60,12 @@ class Caller(NamedTuple):
                 self.require("values")
 
     def sees(self, answer: T) -> T:
-        """Return an answer as this caller may see it."""
-        return answer if "values" in self.scopes else cast("T", _without_values(answer))
+        """Return a result as this caller may see it. A `Response` is a file or page that its scopes cover."""
+        return answer if "values" in self.scopes or isinstance(answer, Response) else redact(answer)
 
     def hears(self, error: Exception) -> Exception:
         """Return an error as this caller may see it: some messages quote the values of a run."""
-        if "values" in self.scopes or not isinstance(error, _QUOTE_RUNS):
-            return error
-        hidden = "the reason needs the scope values"
-        return (
-            type(error)(error.name, hidden)
-            if isinstance(error, errors.WorkflowFailed)
-            else type(error)(hidden)
-        )
+        return error if "values" in self.scopes else redact_error(error)
 
 
 async def caller_of(node: Node, request: Request) -> Caller:
@@ -154,69 +130,6 @@ def note(caller: Caller, request: Request, outcome: object) -> None:
     audit.info("%s from %s: %r: %s", caller.name, where, what[:500], outcome, extra=fields)
 
 
-def _without_values(answer: object) -> object:
-    """Return names, states and times, but nothing that an application or a user has put into a run."""
-    match answer:
-        case RunView():
-            return replace(
-                answer,
-                result=None,
-                error=answer.error and ErrorView(answer.error.name),
-                reason="",
-                waiting_for=answer.waiting_for.partition("(")[0].strip(),
-                attributes={},
-                set_aside=[],
-                standing=[replace(each, message="") for each in answer.standing],
-                attempts=[
-                    replace(each, error=each.error.partition(":")[0], heartbeat=None)
-                    for each in answer.attempts
-                ],
-            )
-        case list():
-            return _each(answer)
-        case AttentionView():
-            return replace(answer, causes=[replace(each, message="") for each in answer.causes])
-        case ReplayView():
-            return replace(
-                answer,
-                stops=_each(answer.stops),
-                lanes=[replace(each, labels={}) for each in answer.lanes],
-                problem=answer.problem.partition(":")[0],
-            )
-        case StopView():
-            branches = [replace(each, values={}, changed=[]) for each in answer.branches]
-            return replace(answer, detail="", branches=branches)
-        case ClusterView():
-            return replace(answer, warnings=_each(answer.warnings))
-        case WarningView("run_stuck"):
-            return replace(answer, text=answer.text.partition(": ")[0])
-        case DefinitionView():
-            heads = re.findall(r"(?m)^(?:live|ended): .*?(?:not fit|: fits?$)", answer.check)
-            return replace(answer, check="\n".join(heads))
-        case bodies.Definitions():
-            return replace(answer, definitions=_each(answer.definitions))
-        case bodies.HistoryEvent():
-            kept = {
-                name: value
-                for name, value in answer.fields.items()
-                if name in ("path", "ok", "status")
-            }
-            return replace(
-                answer, fields=kept, text=f"{answer.kind} {kept.get('path', '')}".strip(), bytes=""
-            )
-        case bodies.History():
-            return replace(answer, sha256="", stored=[], events=_each(answer.events))
-        case bodies.Runs():
-            return replace(answer, runs=_each(answer.runs))
-        case bodies.Schedules():
-            return replace(answer, schedules=_each(answer.schedules))
-        case ScheduleView():
-            return replace(answer, spec=replace(answer.spec, input=None), reason="")
-        case bodies.UpdateResult():
-            return replace(answer, value=None)
-        case _:
-            return answer
-
-
-def _each(answers: list[Any]) -> list[Any]:
-    return [*map(_without_values, answers)]
+@restate.register(bodies.HistoryEvent)
+def _event(event: bodies.HistoryEvent) -> bodies.HistoryEvent:
+    return replace(event, text=f"{event.kind} {event.fields.get('path', '')}".strip())

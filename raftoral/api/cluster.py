@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import base64
+import sys
 from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response, StreamingResponse
 
 from raftoral.api import bodies
 from raftoral.api.endpoints import Endpoint, named, whole
+from raftoral.codec import MEDIA_TYPE, pack
 from raftoral.errors import CorruptionError, InvalidInput, Unavailable
 from raftoral.registry.definition import Definition
 from raftoral.replay.effects import Queue
@@ -162,7 +164,7 @@ async def _health(node: Node, _request: Request) -> object:
 async def _metrics(node: Node, request: Request) -> object:
     text = await node.metrics()
     if bodies.is_exact(request, "accept"):
-        return {"text": text}
+        return Response(pack({"text": text}, bytes_max=sys.maxsize), media_type=MEDIA_TYPE)
     return Response(text, media_type="text/plain; version=0.0.4")
 
 

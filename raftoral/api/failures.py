@@ -1,4 +1,4 @@
-"""An error of the library as an HTTP answer: a status and ``{"error": {"code", "message"}}``.
+"""An error of the library as an HTTP answer: a status and ``{"error": {"code", "message", ...}}``.
 
 Any other exception is logged here and answered as ``internal``: a caller never sees a traceback,
 and never a message that was not written for callers.
@@ -7,12 +7,14 @@ and never a message that was not written for callers.
 from __future__ import annotations
 
 import logging
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
 
 from raftoral import errors
-from raftoral.convert import to_json
+from raftoral.codec import MEDIA_TYPE, pack
+from raftoral.convert import to_json, to_plain
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -52,34 +54,42 @@ def status_of(error: errors.RaftoralError) -> int:
 
 
 def refusal(
-    status: int,
-    code: str,
-    message: str,
-    headers: Mapping[str, str] | None = None,
-    **more: object,
+    status: int, code: str, message: str, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """Return the answer of every failed request."""
-    body = to_json({"error": {"code": code, "message": message, **more}})
+    """Return the response to a request that is rejected before any handler runs."""
+    return _response(status, {"code": code, "message": message}, headers)
+
+
+def answer_for(error: Exception, doing: str, *, exact: bool = False) -> Response:
+    """Return the response for an error that a handler raised while ``doing`` something.
+
+    With ``exact`` the body is in the format of `raftoral.codec`, so that details keep their types.
+    """
+    status = status_of(error) if isinstance(error, errors.RaftoralError) else 500
+    return _response(status, problem_of(error, doing), exact=exact)
+
+
+def _response(
+    status: int,
+    problem: dict[str, Any],
+    headers: Mapping[str, str] | None = None,
+    *,
+    exact: bool = False,
+) -> Response:
     if status == 503:
         headers = {"retry-after": "1"}
     if status == 401:
         headers = {"www-authenticate": "Bearer"}
-    return Response(body, status, headers, "application/json")
-
-
-def answer_for(error: Exception, doing: str) -> Response:
-    """Return the answer for an error that a handler raised while ``doing`` something."""
-    problem = problem_of(error, doing)
-    status = status_of(error) if isinstance(error, errors.RaftoralError) else 500
-    return refusal(status, **problem)
+    if exact and problem.get("details"):
+        body = pack(to_plain({"error": problem}), floats=True, bytes_max=sys.maxsize)
+        return Response(body, status, headers, MEDIA_TYPE)
+    return Response(to_json({"error": problem}), status, headers, "application/json")
 
 
 def problem_of(error: Exception, doing: str) -> dict[str, Any]:
-    """Return code and message of an error for callers; an unexpected error is logged here."""
-    if isinstance(error, errors.WorkflowFailed):
-        return {"code": error.code, "message": str(error), "details": error.details}
+    """Return the fields of an error for callers; an unexpected error is logged here."""
     if isinstance(error, errors.RaftoralError):
-        return {"code": error.code, "message": str(error)}
+        return errors.to_fields(error)
     log.error("%s failed unexpectedly", doing, exc_info=error)
     message = "an unexpected error happened on the node; its log has the details"
     return {"code": "internal", "message": message}

@@ -79,9 +79,9 @@ def _registry(app: str | None) -> Registry | None:
     from raftoral.registry.apps import load_app
 
     try:
-        return load_app(app)
+        return load_app(app, "--with: ")
     except UsageError as error:
-        refuse(str(error).replace("--app", "--with"))
+        refuse(str(error))
 
 
 def _checked(source: Source, registry: Registry | None, *, fix: bool) -> Checked:

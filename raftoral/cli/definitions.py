@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from itertools import chain
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from raftoral.lang.differences import Difference
     from raftoral.registry.definition import Definition
     from raftoral.runtime.views import DefinitionView
+
+MISFIT_KEPT: Final = 300
+"""How many characters of the reason why runs do not fit are stored."""
 
 
 class Require(Enum):
@@ -57,13 +60,19 @@ class Report:
     wrong: list[str] = field(default_factory=list)
     ended: list[Shape] = field(default_factory=list)
 
-    def kept(self) -> str:
-        """Return what the cluster keeps of the replays. A reason may quote values, so that of an encrypted run is not."""
-        return "\n".join(
-            f"{kind}: {(one._replace(misfit=['encrypted']) if one.encrypted and one.misfit else one).line()}"
+    def kept(self, *, as_fields: bool) -> str:
+        """Return what the cluster keeps of the replays: fields, or text until its upgrade is finished.
+
+        A reason may quote values, so that of an encrypted run is left out.
+        """
+        views = [
+            replace(view, misfit="encrypted" if one.encrypted else view.misfit[:MISFIT_KEPT])
+            if not (view := one.view(kind)).fits
+            else view
             for kind, found in (("live", self.shapes), ("ended", self.ended))
             for one in found[:5]
-        )
+        ]
+        return "\n".join(each.stored() if as_fields else each.line for each in views)
 
 
 def deploy(
@@ -161,13 +170,14 @@ def _deployed(
     definitions = [each.definition for each in candidates]
     by = os.environ.get("USER", "")
     try:
+        as_fields = any(each.shapes or each.ended for each in reports) and http.status().format >= 3
         return http.deploy_all(
             definitions,
             checked_against=against,
             by=by,
             note=note,
             signature=signature,
-            checks=[each.kept() for each in reports],
+            checks=[each.kept(as_fields=as_fields) for each in reports],
         )
     except DefinitionRefused as error:
         tell(f"{error}; nothing is deployed")

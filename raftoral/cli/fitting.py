@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator
 
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import HistoryView, RunView, Status
+    from raftoral.runtime.views import CheckView, HistoryView, RunView, Status
     from raftoral.testing.histories import Code
 
 LIVE: Final[tuple[Status, ...]] = ("running", "paused", "parked")
@@ -42,16 +42,16 @@ class Shape(NamedTuple):
     other_undo: bool = False
     encrypted: bool = False
 
+    def view(self, kind: str = "live") -> CheckView:
+        """Return the result as a view; ``kind`` is live or ended."""
+        from raftoral.runtime.views import CheckView
+
+        head = kind, self.version, self.example, self.runs, self.steps
+        return CheckView(*head, not self.misfit, "".join(self.misfit[:1]))
+
     def line(self) -> str:
         """Return what people read: which runs, and where the code leaves their history."""
-        one = self.runs == 1
-        which = (
-            f"{self.runs} run{'s' * (not one)} of version {self.version}, {self.steps} events, such as "
-            f"{self.example}"
-        )
-        if not self.misfit:
-            return f"{which}: fit{'s' * one}"
-        return f"{which}: do{'es' * one} not fit: {self.misfit[0]}"
+        return self.view().summary
 
 
 def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:

@@ -147,8 +147,8 @@ class Loader:
             return to_plain(queries[query](cells))  # type: ignore[return-value]
         except (Exception, SystemExit) as error:
             kind, message, _ = failure_of(error)
-            raise QueryFailed(
-                f"query {query} of {definition} failed: {kind!s}: {message!s}"
+            raise QueryFailed(f"query {query} of {definition} failed: {kind!s}").quoting(
+                str(message)
             ) from error
 
     def checked_input(self, definition: Definition, given: object) -> Value:

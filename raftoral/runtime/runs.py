@@ -37,7 +37,7 @@ class Run(Generic[R]):
         """
         view = await self._node.wait(self.id, timeout, or_parked=True)
         if view.status == "parked":
-            raise RunParked(f"run {self.id} is parked: {view.reason}")
+            raise RunParked(f"run {self.id} is parked").quoting(view.reason)
         if not view.ended:
             raise TimeoutError(f"run {self.id} has not ended within {timeout} s; it goes on")
         if view.error is not None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field, fields
+import json
+from contextlib import suppress
+from dataclasses import asdict, astuple, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
 from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - read at run time
@@ -51,7 +53,7 @@ class AttemptView:
 
     ``attempt`` began ``running_ms`` ago, or begins in ``next_ms``; both are 0 while the run is paused or
     parked. ``error`` is the last failure of the step, ``heartbeat`` the last details of an attempt. Before
-    its first attempt a step may wait in a ``queue``.
+    its first attempt a step may wait in a ``queue``. ``error_name`` is the name of the last failure alone.
     """
 
     path: Public[str]
@@ -62,10 +64,13 @@ class AttemptView:
     error: Secret[str] = ""
     heartbeat: Secret[Value] = None
     queue: Public[str] = ""
+    error_name: Public[str] = ""
 
-    def plain(self) -> dict[str, Any]:
-        """Return the fields as a map."""
+    def plain(self, *, newest: bool = False) -> dict[str, Any]:
+        """Return the fields as a map; see `plain_run`."""
         plain = {each.name: getattr(self, each.name) for each in fields(self)}
+        if not newest:
+            del plain["error_name"]
         if not self.queue:
             del plain["queue"]  # Nodes of older releases do not know it.
         return plain
@@ -123,7 +128,8 @@ class RunView:
 
     ``standing`` are the first twenty steps that it waits for, or the one that it failed by; a list may lack them for a
     run that has just begun. Its error is ``declared`` if the workflow lists it under ``raises``. It is paused while it
-    waits in a ``queue``. Only `show` has ``owners`` and ``actions``, the last 32 of each.
+    waits in a ``queue``. Only `show` has ``owners`` and ``actions``, the last 32 of each. An ``unassigned`` run is
+    parked only until a member of its group is up.
     """
 
     id: Public[str]
@@ -151,6 +157,14 @@ class RunView:
     queue: Public[str] = ""
     owners: Public[list[OwnerView]] = field(default_factory=list)
     actions: Public[list[ActionView]] = field(default_factory=list)
+    unassigned: Public[bool] = False
+
+    @property
+    def blocked(self) -> bool:
+        """Return whether the run is parked and does not resume when a node is up."""
+        return self.status == "parked" and not (
+            self.unassigned or is_unassigned(self.status, self.reason)
+        )
 
     @property
     def ended(self) -> bool:
@@ -158,16 +172,26 @@ class RunView:
         return self.status in ("completed", "failed", "cancelled", "terminated")
 
 
+def is_unassigned(status: str, reason: str) -> bool:
+    """Return whether a run is parked for lack of a member, by the constant that is stored as its reason."""
+    if status != "parked":
+        return False
+    from raftoral.machines.owners import NOBODY_YET  # Late: clients seldom need it.
+
+    return reason == NOBODY_YET
+
+
 _LISTS: dict[str, type] = {"standing": StandingView, "owners": OwnerView, "actions": ActionView}
 
 
-def plain_run(view: RunView) -> Value:
-    """Return a view as a map that a message can hold."""
+def plain_run(view: RunView, *, newest: bool = False) -> Value:
+    """Return a view as a map that a message can hold; with the fields of format 3 only if ``newest``."""
     # Not `asdict`, which would take an amount of money in the result apart.
     plain: dict[str, Any] = {each.name: getattr(view, each.name) for each in fields(view)}
     if view.error is not None:
         plain["error"] = {each.name: getattr(view.error, each.name) for each in fields(view.error)}
-    plain["attempts"] = [each.plain() for each in view.attempts]
+    plain["attempts"] = [each.plain(newest=newest) for each in view.attempts]
+    del plain["unassigned"]  # It follows from the reason.
     for name in _LISTS:
         plain[name] = [*map(asdict, plain[name])]
     for name in ("unconfirmed", "declared", "queue", *_LISTS):
@@ -181,7 +205,12 @@ def run_of(plain: Value) -> RunView:
     known = dict(cast("dict[str, Any]", plain))
     error = known["error"]
     known["error"] = None if error is None else ErrorView(**error)
-    known["attempts"] = [AttemptView(**each) for each in known["attempts"]]
+    names = {each["path"]: each["error"] for each in known.get("standing", ())}
+    known["attempts"] = [
+        AttemptView(**{"error_name": names.get(each["path"], ""), **each})
+        for each in known["attempts"]
+    ]
+    known["unassigned"] = is_unassigned(known["status"], known["reason"])
     for name, kind in _LISTS.items():
         known[name] = [kind(**each) for each in known.get(name, ())]
     return RunView(**known)
@@ -295,12 +324,60 @@ class HistoryView:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckView:
+    """The result of replaying some ``runs`` with equal histories on a version, before it was deployed.
+
+    ``kind`` says whether they were live or had ended; ``example`` is the id of one. Unless the code
+    ``fits``, ``misfit`` says where it leaves their history.
+    """
+
+    kind: Public[str]
+    version: Public[int]
+    example: Public[str]
+    runs: Public[int]
+    events: Public[int]
+    fits: Public[bool]
+    misfit: Secret[str] = ""
+
+    @property
+    def summary(self) -> str:
+        """Which runs were replayed, and the result."""
+        one = self.runs == 1
+        which = f"{self.runs} run{'s' * (not one)} of version {self.version}, {self.events} events"
+        result = f"fit{'s' * one}" if self.fits else f"do{'es' * one} not fit"
+        return ": ".join(filter(None, (f"{which}, such as {self.example}", result, self.misfit)))
+
+    @property
+    def line(self) -> str:
+        """The line in `DefinitionView.check`."""
+        return f"{self.kind}: {self.summary}"
+
+    def stored(self) -> str:
+        """Return the line that the cluster stores: a JSON array of the fields."""
+        return json.dumps(astuple(self), ensure_ascii=False, separators=(",", ":"))
+
+
+def checks_of(stored: str) -> list[CheckView]:
+    """Return the results in a stored check; none for free text, which releases up to 0.3 store."""
+    found = []
+    for line in stored.split("\n"):
+        with suppress(ValueError, RecursionError):  # The last line may be cut off.
+            match json.loads(line):
+                case [str(), int(), str(), int(), int(), bool(), str()] as values:
+                    found.append(CheckView(*values))
+                case _:
+                    pass
+    return found
+
+
+@dataclass(frozen=True, slots=True)
 class DefinitionView:
     """One deployed version. ``new`` says whether this call added it.
 
     New runs take the newest version whose ``state`` is ``active``, or ``percent`` of them do. One that is
     ``retiring`` takes none, and its runs go on. ``by`` said so ``at`` (milliseconds since 1970, 0 if that
-    is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed.
+    is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed,
+    as text; ``replays`` has the same as fields, unless a release up to 0.3 stored it.
     """
 
     name: Public[str]
@@ -314,6 +391,7 @@ class DefinitionView:
     by: Public[str] = ""
     note: Public[str] = ""
     check: Secret[str] = ""
+    replays: Public[list[CheckView]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,7 +465,8 @@ class WarningView:
     """Something about the cluster that a person should know.
 
     ``code`` never changes; ``text`` says what it is and what follows from it, ``hint`` what to do. ``node`` or
-    ``group`` is what it is about, if that is one.
+    ``group`` is what it is about, if that is one. The text of a warning about a ``run`` can quote that run,
+    so it is replaced for a caller without the scope ``values``.
     """
 
     code: Public[str]
@@ -396,6 +475,7 @@ class WarningView:
     hint: Public[str] = ""
     node: Public[int | None] = None
     group: Public[int | None] = None
+    run: Public[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -553,7 +633,8 @@ class ReplayView:
     """Some ``stops`` of a run that has so many ``events``, and what is true of all of them.
 
     ``reached`` says after how many events the code first came to each place; with ``!`` behind it, raised an error there.
-    ``failures`` are the first positions that have a mark. ``problem`` says why places and values are missing, if they are.
+    ``failures`` are the first positions that have a mark. ``problem`` says why places and values are missing, if they are;
+    ``fault`` is its kind: encrypted, no_code, raised or diverged.
     """
 
     run: Public[str]
@@ -565,3 +646,4 @@ class ReplayView:
     reached: Public[dict[str, int]]
     failures: Public[list[int]]
     problem: Secret[str] = ""
+    fault: Public[str] = ""

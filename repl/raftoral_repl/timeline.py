@@ -57,7 +57,7 @@ class Timeline:
         )
         self._events: list[Any] = [*map(h.decode, history)]
         self._marks = [*map(_mark, self._events)]
-        self._trace, self._problem = self._traced(code, history)
+        self._trace, self._fault, self._problem = self._traced(code, history)
         self._reached: dict[str, int] = {}
         self._steps = {
             e.path: ("compute", step_name(e), "")
@@ -73,16 +73,19 @@ class Timeline:
         """For each place the positions at which its step was done, failed, and was to be repeated."""
         self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
 
-    def _traced(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str]:
+    def _traced(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str, str]:
+        """Return the trace, and the kind and description of what keeps it from being complete."""
         if self._events[0].input == [ENCRYPTED]:
-            return None, "The run is encrypted, and this node does not have its keys"
+            return None, "encrypted", "The run is encrypted, and this node does not have its keys"
         if isinstance(code, str):
-            return None, code
+            return None, "no_code", code
         try:
             trace = Trace(code, self._run_id, history, LETTERS)
         except (Exception, SystemExit) as error:  # The code is that of the application.
-            return None, f"The replay has failed: {type(error).__name__}: {error}"
-        return trace, "".join(f"The code leaves the history: {line}" for line in trace.problem[:1])
+            return None, "raised", f"The replay has failed: {type(error).__name__}: {error}"
+        if trace.problem:
+            return trace, "diverged", f"The code leaves the history: {trace.problem[0]}"
+        return trace, "", ""
 
     def _index(self, trace: Trace) -> None:
         for at, stop in enumerate(trace.stops):
@@ -170,7 +173,9 @@ class Timeline:
         stops = [self._stop(at, near, whole and at == first) for at in range(first, last + 1)]
         failures = [*islice((at for at, mark in enumerate(self._marks, 1) if mark), COLUMNS)]
         head = self._run_id, generation, total, self._workflow
-        return ReplayView(*head, stops, self._lanes, self._reached, failures, self._problem)
+        return ReplayView(
+            *head, stops, self._lanes, self._reached, failures, self._problem, self._fault
+        )
 
     def _stop(self, position: int, near: list[tuple[int, int, int, str]], whole: bool) -> StopView:
         event, trace, branches = self._events[position - 1], self._trace, []

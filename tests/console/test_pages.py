@@ -15,7 +15,7 @@ import pytest
 from starlette.applications import Starlette
 
 from raftoral import Client, InvalidInput, Node, Registry
-from raftoral.api import access, console
+from raftoral.api import console
 from raftoral.cli import main
 from raftoral.cli.fitting import ended_histories
 from raftoral.console import pages, render
@@ -274,11 +274,9 @@ def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> Non
     assert re.search(r"live: 1 run .* o-7724: fits", page)
     assert re.search(r"ended: .* not fit", page)
     assert "+  sleep 1s" in page
-    view = replace(
-        day.client.definitions()[0],
-        check="live: 1 run: does not fit: 4111\n1111\nended: 2 runs: fit",
-    )
-    assert access._without_values(view).check == "live: 1 run: does not fit\nended: 2 runs: fit"
+    hidden = day.web.get("/workflows/order", headers=day.signed_in("read")).text
+    assert re.search(r"live: 1 run .* o-7724: fits", hidden)
+    assert re.search(r"ended: .* not fit</p>", hidden)
 
 
 def test_a_deploy_needs_no_values_for_runs_that_have_ended(day: Shop) -> None:

@@ -12,7 +12,7 @@ from traceback import format_tb
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack
-from raftoral.errors import CodecFailed, NotLeader, RaftoralError, Unavailable
+from raftoral.errors import CodecFailed, NotLeader, RaftoralError, Unavailable, to_fields
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import management
 from raftoral.machines.commands import UseCodec
@@ -142,5 +142,5 @@ class Encryption:
             outcome = ["ok", await handler(*await sealer.open(body))]
         except RaftoralError as error:
             code = Unavailable.code if isinstance(error, NotLeader) else error.code
-            outcome = ["refused", code, str(error)]
+            outcome = ["refused", code, str(error), to_fields(error)]
         return await sealer.seal(outcome)

@@ -287,7 +287,10 @@ class Routing:
             answer = await self._transport.call(node, method, sealed, self.timeout_s + extra_s)
             outcome = await sealer.open(answer)
             if outcome[0] != "ok":
-                raise refusal_of(outcome)
+                _, code, message, *fields = outcome  # Releases up to 0.3 send no fields.
+                raise errors.from_fields(
+                    fields[0] if fields else {"code": code, "message": message}
+                )
             return cast("Value", outcome[1])
         return await self._transport.call(node, method, body, self.timeout_s + extra_s)
 
@@ -338,5 +341,5 @@ _BY_CODE: Final = errors.plain_kinds()
 
 
 def refusal_of(result: Result) -> RaftoralError:
-    """Return the refusal of a machine, ``["refused", code, message]``, as an error."""
-    return _BY_CODE.get(result[1], InvalidInput)(str(result[2]))
+    """Return the refusal of a machine, ``["refused", code, message]``, as an error. It quotes no values."""
+    return _BY_CODE.get(result[1], InvalidInput)(str(result[2])).quoting("")

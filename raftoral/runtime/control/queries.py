@@ -90,7 +90,9 @@ class Queries:
         try:
             pack(answer, floats=True)
         except (InvalidInput, LimitExceeded) as error:
-            raise QueryFailed(f"the answer of query {name} of {definition}: {error}") from None
+            raise QueryFailed(f"the answer of query {name} of {definition}").quoting(
+                str(error)
+            ) from None
         return answer
 
     def _cells(self, group: GroupId, run_id: RunId) -> dict[str, Value]:

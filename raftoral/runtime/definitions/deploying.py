@@ -20,7 +20,7 @@ from raftoral.machines import management
 from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition, python_definition, rwf_definition
-from raftoral.runtime.views import DefinitionView
+from raftoral.runtime.views import DefinitionView, checks_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -194,6 +194,7 @@ class Deploying:
 
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
         now = catalog.standing(self._routing.topology, definition.name, definition.version)
+        replays = checks_of(now.check)
         return DefinitionView(
             definition.name,
             definition.version,
@@ -205,7 +206,8 @@ class Deploying:
             now.at,
             now.by,
             now.note,
-            now.check,
+            "\n".join(each.line for each in replays) or now.check,
+            replays,
         )
 
 

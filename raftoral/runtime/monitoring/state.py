@@ -240,7 +240,9 @@ def warnings_now(engine: Engine) -> list[WarningView]:
 def _here_only(engine: Engine) -> list[WarningView]:
     """Return what only this node knows: from its start, and of runs that it cannot go on with."""
     stuck = [
-        WarningView("run_stuck", "warning", f"run {run} stops on this node: {live.core.stuck}")
+        WarningView(
+            "run_stuck", "warning", f"run {run} stops on this node: {live.core.stuck}", run=run
+        )
         for executor in engine.executors.values()
         for run, live in executor.live.items()
         if live.core.stuck

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
 from raftoral.formats import OLDEST
+from raftoral.ids import RunId
 from raftoral.machines import counting, listing, management, queued, runs
 from raftoral.machines.commands import CountRuns
 from raftoral.machines.counting import Cause
@@ -27,7 +28,8 @@ from raftoral.runtime.why import awaited, failing, literal, main_step
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from raftoral.ids import GroupId, NodeId, RunId
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.execution.executor import Executor
     from raftoral.runtime.visibility.listing import Listing
@@ -157,15 +159,21 @@ class Counts:
         for group in groups:
             await self._counted(group)
             state = self._routing.state(group)
-            needy = (each for each in counting.causes(state) if self._needs_person(each[0]))
+            needy = (each for each in counting.causes(state) if self._needs_person(state, each[0]))
             for cause, number in [*islice(needy, CAUSES_MAX + 1)]:
                 rows.append([cause, number, [*islice(counting.runs_of(state, cause), EXAMPLES)]])
         return _merged(rows)
 
-    def _needs_person(self, cause: Cause) -> bool:
+    def _needs_person(self, state: Reader, cause: Cause) -> bool:
         if cause.kind == runs.FAILED:
             return not self._lookup.declares(cause.workflow, cause.version, cause.detail)
-        return not cause.detail.startswith(queued.REASON)
+        if cause.kind != runs.PAUSED:
+            return True
+        # Runs of one cause are paused for the same reason, so the first stands for all.
+        first = [
+            runs.find(state, RunId(each)) for _, each in islice(counting.runs_of(state, cause), 1)
+        ]
+        return not any(run and queued.waits(run) for run in first)
 
     async def _listed(self, where: str) -> list[Any]:
         found: Counter[tuple[str, str, int]] = Counter()

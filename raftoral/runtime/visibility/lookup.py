@@ -27,7 +27,6 @@ from raftoral.machines import (
     trail,
 )
 from raftoral.machines.children import parent_of
-from raftoral.machines.owners import NOBODY_YET
 from raftoral.owner.core import WITHHELD
 from raftoral.registry import catalog
 from raftoral.registry.definition import declared_errors
@@ -43,6 +42,7 @@ from raftoral.runtime.views import (
     OwnerView,
     RunView,
     StandingView,
+    is_unassigned,
     plain_run,
     run_of,
 )
@@ -113,8 +113,8 @@ class Lookup:
             # First, because it replays a run that this member does not follow yet.
             attempts = [] if local else self._attempts(group, run)
             view = replace(self.view(group, run), unconfirmed=unconfirmed, attempts=attempts)
-            if not local:
-                view = self.explained(view, run, whole=True)
+            if run.live or not local:
+                view = self.explained(view, run, whole=not local)
             return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases take one argument.
         asked: list[Value] = [run_id, True] if or_copy else [run_id]
@@ -130,7 +130,8 @@ class Lookup:
         return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
-        return plain_run(await self.show(run_id, or_copy=or_copy))
+        newest = management.cluster_format(self._routing.topology) >= 3
+        return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
 
     async def plain_input(self, run_id: RunId) -> bytes:
         """Return the digest of the input of a run that is not encrypted; empty for one that is."""
@@ -157,7 +158,7 @@ class Lookup:
             if is_here and (await self.find(group, chosen)).status == runs.RUNNING:
                 return None
             view = await self.show(run_id, local=True)
-            parked = or_parked and view.status == runs.PARKED and view.reason != NOBODY_YET
+            parked = or_parked and view.blocked
             if parked or (view.ended and view.status != runs.COMPLETED):
                 view = await self.show(run_id)  # It may have been retried meanwhile.
             return view if view.ended or (parked and view.status == runs.PARKED) else None
@@ -272,6 +273,7 @@ class Lookup:
                 f"signal {each.name} ({each.id}): {each.reason}"
                 for each in mail.set_aside_of(self._routing.state(group), run.id)
             ],
+            unassigned=is_unassigned(run.status, run.reason),
         )
 
     def explained(
@@ -348,7 +350,8 @@ class Lookup:
 
 
 def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> AttemptView:
-    error = "" if wait.failure is None else str(as_error(wait.failure))
+    failure = None if wait.failure is None else as_error(wait.failure)
+    error, name = ("", "") if failure is None else (str(failure), failure.name)
     _, before = wait.effect.options.outcome_of or ("", 0)
     return AttemptView(
         wait.path,
@@ -359,6 +362,7 @@ def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> Attem
         error[:ERROR_SHOWN],
         wait.last_heartbeat,
         queue,
+        name[:ERROR_SHOWN],
     )
 
 

@@ -1,0 +1,159 @@
+"""What a caller without the scope ``values`` gets: names, paths, states and times, but none of a run's data.
+
+A field is hidden unless it is marked public (`raftoral.runtime.marks`). A sentence that mixes names with
+data is a secret field; `restate` writes it again from the redacted view, so it cannot contain data.
+"""
+
+from __future__ import annotations
+
+from dataclasses import MISSING, Field, fields, is_dataclass, replace
+from functools import cache, singledispatch
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_type_hints
+
+from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
+from raftoral.machines import queued
+from raftoral.machines.owners import NOBODY_YET
+from raftoral.runtime.execution.census import SPOTS_MAX
+from raftoral.runtime.marks import Mark, PublicKeys
+from raftoral.runtime.views import (
+    AttemptView,
+    DefinitionView,
+    ReplayView,
+    RunView,
+    StandingView,
+    WarningView,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+HIDDEN: Final = "the reason needs the scope values"
+
+
+def redact(result: T) -> T:
+    """Return a view, or a list of views, without its secret and unmarked fields.
+
+    Raises `TypeError` for a bare string, dict or other value, which has no marks.
+    """
+    if isinstance(result, list):
+        return cast("T", [*map(redact, result)])
+    if result is None or is_dataclass(result):
+        return cast("T", _public(result))
+    raise TypeError(f"cannot redact a {type(result).__name__}: return a view with marked fields")
+
+
+def redact_error(error: Exception) -> Exception:
+    """Return an error with its explanation, but without what it quotes from a run."""
+    if isinstance(error, WorkflowFailed):
+        return from_fields({"code": error.code, "name": error.name, "quoted": HIDDEN})
+    if isinstance(error, RaftoralError) and error.quoted:
+        return from_fields({"code": error.code, "message": error.explanation}).quoting(HIDDEN)
+    return error
+
+
+def marks_of(kind: type) -> dict[str, Mark | PublicKeys | None]:
+    """Return the mark of each field of a view; None for a field that has none."""
+    hints = get_type_hints(kind, include_extras=True)
+    return {
+        each.name: next(
+            (
+                mark
+                for mark in getattr(hints[each.name], "__metadata__", ())
+                if isinstance(mark, Mark | PublicKeys)
+            ),
+            None,
+        )
+        for each in fields(kind)
+    }
+
+
+def _public(value: Any) -> Any:
+    """Return the content of a public field: the views in it are redacted."""
+    if value is None or isinstance(value, str | int):
+        return value
+    if is_dataclass(value):
+        kind: Any = type(value)
+        return restate(kind(**{name: rule(getattr(value, name)) for name, rule in _rules(kind)}))
+    if type(value) in (list, tuple):
+        return type(value)(map(_public, value))
+    if isinstance(value, dict):
+        return {key: _public(each) for key, each in value.items()}
+    return value
+
+
+@cache
+def _rules(kind: type) -> list[tuple[str, Callable[[Any], Any]]]:
+    hints, marks = get_type_hints(kind), marks_of(kind)
+    return [(each.name, _rule(each, hints[each.name], marks[each.name])) for each in fields(kind)]
+
+
+def _rule(field: Field[Any], hint: Any, mark: Mark | PublicKeys | None) -> Callable[[Any], Any]:
+    """Return the function that redacts one field. A hidden one is empty, and keeps its type."""
+    if mark is Mark.PUBLIC:
+        return _public
+    if isinstance(mark, PublicKeys):
+        return lambda value: {key: each for key, each in value.items() if key in mark.keys}
+    if (plain := get_origin(hint) or hint) in (str, bytes, list, tuple, dict, int, bool):
+        return lambda _: plain()
+    default = None if field.default is MISSING else field.default
+    return lambda _: default
+
+
+# ------------------------------------------------------------------ sentences
+@singledispatch
+def restate(view: Any) -> Any:
+    """Return a redacted view with its sentences written from the fields that are left."""
+    return view
+
+
+@restate.register
+def _run(view: RunView) -> RunView:
+    if view.ended:
+        return view
+    reason = NOBODY_YET if view.unassigned else view.queue and f"{queued.REASON}{view.queue}"
+    return replace(view, reason=reason, waiting_for=_waiting_for(view.standing))
+
+
+def _waiting_for(steps: list[StandingView]) -> str:
+    if not steps:
+        return ""
+    step, more = steps[0], len(steps) - 1
+    if step.kind in ("signal", "update"):
+        first = f"{step.kind} {step.name} ({step.path})"
+    elif step.kind in ("compute", "call"):
+        first = f"{step.kind} {step.path} = {step.name}"
+    else:
+        first = f"{step.kind} {step.path}"
+    if len(steps) >= SPOTS_MAX:
+        return f"{first}, and at least {more} more"
+    return f"{first}, and {more} more" if more else first
+
+
+@restate.register
+def _attempt(view: AttemptView) -> AttemptView:
+    return replace(view, error=view.error_name)
+
+
+@restate.register
+def _definition(view: DefinitionView) -> DefinitionView:
+    return replace(view, check="\n".join(each.line for each in view.replays))
+
+
+@restate.register
+def _warning(view: WarningView) -> WarningView:
+    return replace(view, text=f"run {view.run} stops on this node") if view.run else view
+
+
+_REPLAY_FAULTS: Final = {
+    "encrypted": "The run is encrypted, and this node does not have its keys",
+    "no_code": "This node cannot load the deployed code",
+    "raised": "The replay has failed",
+    "diverged": "The code leaves the history",
+}
+
+
+@restate.register
+def _replay(view: ReplayView) -> ReplayView:
+    return replace(view, problem=_REPLAY_FAULTS.get(view.fault, ""))
