@@ -136,6 +136,8 @@ async def _allowed(
             await asyncio.wait({coming}, timeout=5)  # A silent stream costs work too.
             caller = await access.caller_of(node, request)
             if coming.done():
+                if isinstance(error := coming.exception(), RaftoralError):
+                    raise caller.hears(error) from None
                 if (message := coming.result()) is None:
                     return
                 yield message._replace(body=caller.sees(message.body))
@@ -174,7 +176,7 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
     except ClientDisconnect:
         return Response(status_code=400)  # It reaches no client.
     except Exception as error:
-        return answer_for(error, doing)
+        return answer_for(error, doing, exact=bodies.is_exact(request, "accept"))
 
 
 async def _openapi(node: Node, _request: Request) -> Response:

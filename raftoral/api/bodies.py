@@ -426,12 +426,18 @@ class History:
 class ErrorDetails:
     """An error: a code that never changes, and a message that says what to do.
 
-    An error of a workflow's own may have ``details``.
+    An error of a workflow's own has a ``name``, and may have ``details``, the number of ``attempts`` and ``where`` it
+    was raised. ``quoted`` is the part of the message that comes from a run, ``explanation`` the rest.
     """
 
     code: Public[str]
-    message: Public[str]
+    message: Secret[str]
     details: Secret[dict[str, Any]] = field(default_factory=dict)
+    name: Public[str] = ""
+    explanation: Public[str] = ""
+    quoted: Secret[str] = ""
+    attempts: Public[int] = 0
+    where: Secret[str] = ""
 
 
 @dataclass(frozen=True, slots=True)

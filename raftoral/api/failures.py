@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from starlette.responses import Response
 
 from raftoral import errors
-from raftoral.codec import MEDIA_TYPE, pack
+from raftoral.codec import MEDIA_TYPE, pack_message
 from raftoral.convert import to_json, to_plain
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def _response(
     if status == 401:
         headers = {"www-authenticate": "Bearer"}
     if exact and problem.get("details"):
-        body = pack(to_plain({"error": problem}), floats=True, bytes_max=sys.maxsize)
+        body = pack_message(to_plain({"error": problem}), sys.maxsize)
         return Response(body, status, headers, MEDIA_TYPE)
     return Response(to_json({"error": problem}), status, headers, "application/json")
 

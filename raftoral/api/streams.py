@@ -109,7 +109,7 @@ async def _body(
             yield message.encode(exact=exact)
             coming = asyncio.ensure_future(anext(messages, None))
     except Exception as error:
-        yield Message("error", problem_of(error, doing)).encode()
+        yield Message("error", problem_of(error, doing)).encode(exact=exact)
     finally:
         stop.cancel()
         coming.cancel()

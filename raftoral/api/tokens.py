@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.api import bodies
 from raftoral.api.endpoints import Endpoint, named
+from raftoral.runtime.marks import Public  # noqa: TC001 - read at run time
 from raftoral.runtime.views import TokenView
 
 if TYPE_CHECKING:
@@ -29,14 +30,14 @@ class TokenRequest:
 class Tokens:
     """All tokens, the oldest first."""
 
-    tokens: list[TokenView]
+    tokens: Public[list[TokenView]]
 
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
     """The nodes that have not confirmed it yet."""
 
-    unconfirmed: list[int]
+    unconfirmed: Public[list[int]]
 
 
 async def _add_token(node: Node, request: Request) -> object:

@@ -241,15 +241,20 @@ class Connection:
             await self._go_on(node, failure, tries)
 
     async def download(self, path: str) -> AsyncGenerator[bytes]:
-        """Yield the bytes of a file that a POST answers; `Unavailable` if it breaks off."""
-        node = self._nodes[self._at]
+        """Yield the bytes of the backup that a POST responds with; `Unavailable` if it breaks off."""
+        from raftoral.storage.backup import END_BYTES, is_end
+
+        node, tail = self._nodes[self._at], b""
         limits = httpx.Timeout(self._timeout, read=_SILENCE_SECONDS)
         response = await self._exchange(node, "POST", path, None, pack({}), limits)
         try:
             if not response.is_success:
                 await self._answer_of(node, response)
             async for part in self._wire.parts(response):
+                tail = (tail + part[-END_BYTES:])[-END_BYTES:]
                 yield part
+            if not is_end(tail):  # A proxy that uses HTTP/1.0 upstream cannot see a cut itself.
+                raise Unavailable(f"the node at {node.url} broke off before the end of the backup")
         except httpx.TransportError as error:
             raise _problem(node, error) from None
         finally:
@@ -279,9 +284,18 @@ class _Tries:
         return self._end
 
 
+def _is_tls(error: BaseException | None) -> bool:
+    """Return whether an error of httpx was caused by the TLS handshake."""
+    from ssl import SSLError
+
+    while error is not None and not isinstance(error, SSLError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
 def _problem(node: Address, error: httpx.TransportError) -> Unavailable:
     match error:
-        case httpx.ConnectError() if "SSL" in str(error):
+        case httpx.ConnectError() if _is_tls(error):
             return NotThere(
                 f"TLS to {node.url} fails: {error}. RAFTORAL_CLIENT_TLS names the folder with ca.crt"
             )

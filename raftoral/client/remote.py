@@ -208,7 +208,7 @@ class Lookup(_Service):
             query = {"wait_ms": wait_ms or None, "or_parked": int(or_parked) or None}
             answer = await self._http.get(_run(run_id), query, extra_s=wait_ms / 1000)
             view = _view(answer, RunView)
-            if view.ended or (or_parked and _is_stuck(view)) or left.is_over():
+            if view.ended or (or_parked and view.blocked) or left.is_over():
                 return view
 
     async def watch(self, run_id: str) -> AsyncGenerator[RunView]:
@@ -474,15 +474,6 @@ class _Left:
     def is_over(self) -> bool:
         """Return whether there is no time for another request."""
         return self._end is not None and time.monotonic() >= self._end - 0.001
-
-
-def _is_stuck(view: RunView) -> bool:
-    """Return whether a run cannot go on by itself; one that only lacks a node that is up can."""
-    if view.status != "parked":
-        return False
-    from raftoral.machines.owners import NOBODY_YET
-
-    return view.reason != NOBODY_YET
 
 
 def _by(name: str) -> dict[str, str]:

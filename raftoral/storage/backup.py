@@ -29,6 +29,12 @@ FIRST_LINE: Final = b"raftoral backup 1\n"
 
 _PART: Final = Struct(">cI")
 _HEAD, _GROUP, _CHUNK, _END = b"H", b"G", b"C", b"Z"
+END_BYTES: Final = _PART.size + sha256().digest_size
+
+
+def is_end(tail: bytes) -> bool:
+    """Return whether the last `END_BYTES` of a download are the closing part of a backup."""
+    return len(tail) == END_BYTES and tail.startswith(_PART.pack(_END, END_BYTES - _PART.size))
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,7 +120,7 @@ class Rpc:
         if answer is None or answer.done():
             return
         if error is not None:
-            answer.set_exception(_error_of(error))
+            answer.set_exception(_error_of(error) if value is None else _described(value))
             return
         try:
             answer.set_result(unpack_message(value))
@@ -190,7 +190,9 @@ def _as_sent(message: Value) -> Value:
 
 def _reply_frame(request_id: int, outcome: Value | RaftoralError) -> Frame:
     if isinstance(outcome, RaftoralError):
-        return frame_of(Kind.REPLY, request_id, None, _error_record(outcome))
+        # Releases up to 0.3 read only the record, and ignore the value beside it.
+        fields = pack_message(errors.to_fields(outcome), CALL_BYTES_MAX)
+        return frame_of(Kind.REPLY, request_id, fields, _error_record(outcome))
     return frame_of(Kind.REPLY, request_id, pack_message(outcome, CALL_BYTES_MAX), None)
 
 
@@ -206,6 +208,14 @@ def _no_answer(method: str, timeout: float) -> ProposalUnknown:
 _BY_CODE: Final = errors.plain_kinds()
 
 
+def _described(data: bytes) -> RaftoralError:
+    """Return the error whose fields a peer sent."""
+    try:
+        return errors.from_fields(dict(unpack_message(data)))  # type: ignore[arg-type]
+    except (CorruptionError, TypeError, ValueError):
+        raise PeerError("the peer sent an error of unknown shape") from None
+
+
 def _error_record(error: RaftoralError) -> list[Any]:
     match error:
         case NotLeader():
@@ -217,7 +227,7 @@ def _error_record(error: RaftoralError) -> list[Any]:
 
 
 def _error_of(record: object) -> RaftoralError:
-    """Return the error that a peer's handler raised, as the same class."""
+    """Return the error that the handler of a peer up to release 0.3 raised, as the same class."""
     try:
         match record:
             case [NotLeader.code, int(leader)]:

@@ -216,7 +216,9 @@ def test_a_reader_sees_names_and_states_whole() -> None:
         assert "charge (EU): a" in attempt.path
         with pytest.raises(errors.RunConflict, match=SECRET):
             node.migrate("p", 2)
-        with pytest.raises(errors.RunConflict, match="needs the scope values") as refused:
+        with pytest.raises(
+            errors.RunConflict, match="p does not fit pay@2: the reason needs"
+        ) as refused:
             reader.migrate("p", 2)
         assert SECRET not in f"{refused.value} {vars(refused.value)}"
         with pytest.raises(errors.RunConflict, match="run p is running; only a run that failed"):

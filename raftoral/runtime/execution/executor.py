@@ -773,7 +773,7 @@ class Executor:
         live = self.live.get(run_id) or self._awaken(run_id)
         run = live.core.run
         if missing := self._loader.missing(definition):
-            raise RunConflict(f"run {run_id} stays on version {run.version}: {missing}")
+            raise RunConflict(f"run {run_id} stays on version {run.version}: {missing}").quoting("")
         lags = live.vault is not None and (
             live.vault.busy or not (live.core.replay or live.core.stuck or live.core.slow)
         )
@@ -781,7 +781,7 @@ class Executor:
             raise Unavailable(f"something of run {run_id} is under way; try again")
         unfit = self._unfit(live, definition, other_undo=other_undo)
         if unfit:
-            raise RunConflict(f"run {run_id} does not fit {definition}: {unfit}")
+            raise RunConflict(f"run {run_id} does not fit {definition}").quoting(unfit)
         return self._driver.migrate(live, definition, index)
 
     def _unfit(self, live: Live, definition: Definition, *, other_undo: bool) -> str:
