@@ -217,7 +217,7 @@ def test_a_reader_sees_names_and_states_whole() -> None:
         with pytest.raises(errors.RunConflict, match=SECRET):
             node.migrate("p", 2)
         with pytest.raises(
-            errors.RunConflict, match="p does not fit pay@2: the reason needs"
+            errors.RunConflict, match="p does not fit pay version 2: the reason needs"
         ) as refused:
             reader.migrate("p", 2)
         assert SECRET not in f"{refused.value} {vars(refused.value)}"
