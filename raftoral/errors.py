@@ -378,12 +378,12 @@ _FIELDS: dict[type[RaftoralError], tuple[str, ...]] = {
 def to_fields(error: RaftoralError) -> dict[str, Any]:
     """Return an error as plain fields, for clients and other nodes. Empty ones are left out."""
     found: dict[str, Any] = {"code": error.code, "message": str(error)}
+    explanation, quoted = error._parts or ("", "")  # noqa: SLF001
     if isinstance(error, WorkflowFailed):
         found |= {"name": error.name, "details": error.details}
-    elif error.quoted or error._fallback:  # noqa: SLF001
-        found["explanation"] = error.explanation
-    names = ("quoted", *_field_names(type(error)))
-    values = {name: getattr(error, name, None) for name in names}
+    elif quoted or error._fallback:  # noqa: SLF001
+        found |= {"explanation": explanation} if explanation else {}
+    values = {name: getattr(error, name) for name in _field_names(type(error))} | {"quoted": quoted}
     return found | {name: value for name, value in values.items() if value or name == "position"}
 
 

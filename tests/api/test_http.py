@@ -53,7 +53,7 @@ def problem(response: httpx.Response) -> tuple[int, str, str]:
     """Return status, code and message of a refusal."""
     body = response.json()
     assert set(body) == {"error"}
-    assert set(body["error"]) - {"explanation", "quoted"} == {"code", "message"}
+    assert set(body["error"]) == {"code", "message"}
     return response.status_code, body["error"]["code"], body["error"]["message"]
 
 
