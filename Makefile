@@ -14,7 +14,7 @@ RUNS   ?= 100000
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos scale endure netns rewrite golden clean install
+.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos scale endure netns rewrite golden clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -37,8 +37,10 @@ demo-agent: $(STAMP) ## three processes, an agent with parallel tools, its owner
 test: check      ## format, lint, types, imports and the tests (under 10 minutes on 2 cores)
 	$(TEST) -m "not long"
 
-test-all: check  ## the same with the tests that take long (before a release)
-	$(TEST)
+test-long: $(STAMP) ## the tests marked `long`: upgrades, restores, kills at every write
+	$(TEST) -m long
+
+test-all: test test-long ## both
 
 check: $(STAMP)  ## format, lint, types, imports
 	$(BIN)/ruff format --check --quiet .

@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.runtime.cluster import joining
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -37,16 +35,6 @@ def golden(request: pytest.FixtureRequest) -> bool:
 def rewrite(request: pytest.FixtureRequest) -> bool:
     """Return whether transcripts are written instead of compared."""
     return bool(request.config.getoption("--rewrite"))
-
-
-@pytest.fixture(autouse=True)
-def _one_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Found clusters in this process with one group; those of real processes have the default.
-
-    Nodes in one process share one core. Four of them with 32 groups each need all of it for ten seconds,
-    and on a busy machine they do not answer each other in time.
-    """
-    monkeypatch.setattr(joining, "GROUPS", 1)
 
 
 @pytest.fixture(autouse=True)

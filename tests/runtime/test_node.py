@@ -230,7 +230,7 @@ def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) 
             await stranger.close()
             await asyncio.sleep(1.5)
             groups = (await first.status()).groups
-            assert [(group.members, group.learners) for group in groups] == [([1], [2])] * 2
+            assert [(group.members, group.learners) for group in groups] == [([1], [2])] * 33
             assert await first.run(doubled, 1) == 2
 
     asyncio.run(main())
@@ -275,9 +275,10 @@ def test_a_node_that_is_no_member_hears_of_a_run_though_the_member_that_told_it_
         async with AsyncExitStack() as stack:
             nodes = [
                 await stack.enter_async_context(
-                    Node(registry, listen=each, join=[] if each is addresses[0] else addresses[:1])
+                    # One group, so that the fourth node is a member of none.
+                    Node(registry, listen=each, join=addresses[:1] if number else [], groups=1)
                 )
-                for each in addresses
+                for number, each in enumerate(addresses)
             ]
             fourth = nodes[3]
             for number in range(4):

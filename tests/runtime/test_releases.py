@@ -19,7 +19,7 @@ import pytest
 from raftoral import Node
 from raftoral.codec import pack_record
 from raftoral.errors import DefinitionRefused, NodeStopped, ReleaseTooOld, UsageError
-from raftoral.formats import NEWEST, OLDEST
+from raftoral.formats import NEWEST, OLDEST, RELEASES
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management
 from raftoral.runtime.cluster.releases import Release
@@ -230,7 +230,7 @@ def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
             engine = node._engine
             assert engine is not None
             old = ["nonce", "old", "127.0.0.1:1", ""]
-            with pytest.raises(UsageError, match=r"uses what release 0\.3 brought"):
+            with pytest.raises(UsageError, match=f"uses what release {RELEASES[NEWEST]} brought"):
                 await node._call(engine.transport.call(engine.node, "cluster.join", old, 5))
 
     asyncio.run(main())
