@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_app
 from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.history.rhx import read_rhx
 from raftoral.testing import Signal, World, run, rwf
 from tests.bench.processes import free_port
 
@@ -202,6 +204,30 @@ def test_an_old_command_line_becomes_the_one_that_the_warning_names(
     monkeypatch.delenv("RAFTORAL_TRUST", raising=False)
     assert current(old.split()) == new.split()
     assert (f"is deprecated; use `raftoral {new}`" in capsys.readouterr().err) == (old != new)
+
+
+def test_an_old_script_of_the_debugger_keeps_its_commands_and_exit_codes(tmp_path, capsys) -> None:
+    """`step` moves by events, `b` goes back, and `e` shows the last event."""
+    history, script = str(GOLDEN / "rwf-order.rhx"), tmp_path / "steps.txt"
+    script.write_text(
+        "# walk\ns 2\nb\ne\np status order\nl 1\nd 1\nh charge\ngo end\nw\nq\nnonsense"
+    )
+    assert main(["repl", history, "--script", str(script)]) == 0
+    out, err = capsys.readouterr()
+    assert "is deprecated; use `raftoral debug" in err
+    assert re.findall(r"^\S+:(\d+)> (\w+)", out, re.MULTILINE)[:3] == [
+        ("1", "s"),
+        ("3", "b"),
+        ("2", "e"),
+    ]
+    assert "> e\nCellSet" in out
+    script.write_text("step\nbreak 3\n")
+    assert main(["repl", history, "--script", str(script)]) == 3
+    assert "steps.txt:2: `break`" in capsys.readouterr().err
+    other = tmp_path / "other.rwf"
+    other.write_text(read_rhx(Path(history).read_bytes()).source.replace("received", "new"))
+    script.write_text("goto end\n")
+    assert main(["repl", str(other), "--history", history, "--script", str(script)]) == 1
 
 
 def test_the_first_client_still_drives_a_node() -> None:

@@ -78,6 +78,10 @@ def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> i
 
     words = sys.argv[1:] if argv is None else list(argv)
     try:
+        if words[:1] in (["dev"], ["repl"]):
+            from raftoral.cli.deprecated import current
+
+            words = current(words)
         app_for(words)(args=words, prog_name="raftoral", default_map=defaults)
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
