@@ -1,0 +1,109 @@
+"""Everything that a release offered to programs is still offered; only additions may differ."""
+
+from __future__ import annotations
+
+import re
+import tarfile
+
+import pytest
+
+from tests.golden import surface
+from tests.golden.releases import RELEASES, ROOT, SUMS, read, sums
+
+pytestmark = pytest.mark.xdist_group("surface")
+each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+
+SUPERSEDED = {
+    "0.1.0-a8fbda7": [
+        r"no longer so: GET /v1/status 200 \S+\.warnings\[\] can be string",
+        r"no longer so: (.* is )?(schema|operation) \w+",  # Labels of the document, not on the wire.
+        r"raftoral.runtime.config.NodeConfig: the default of `activity_threads` is no longer 32",
+    ],
+}
+"""Where a later release contradicts an earlier one, the later one is kept. docs/upgrade.md lists these."""
+
+
+def unexplained(release, losses):
+    """Return the losses that no later release accounts for, one a line."""
+    known = SUPERSEDED.get(release.name, ())
+    return "\n".join(loss for loss in losses if not any(re.fullmatch(k, loss) for k in known))
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    """Return the OpenAPI document and the metrics of today's node."""
+    return surface.served(tmp_path_factory.mktemp("served"))
+
+
+@each_release
+def test_a_record_is_never_rewritten(release) -> None:
+    """The files are those that the release wrote."""
+    assert sums(release) == (release / SUMS).read_text()
+
+
+@each_release
+@pytest.mark.filterwarnings("ignore:raftoral.* is deprecated:DeprecationWarning")
+def test_python_names_and_signatures(release) -> None:
+    """Each name and member is there, and takes every call that it took."""
+    assert not (
+        lost := unexplained(release, surface.python_losses(read(release, "python.json")))
+    ), lost
+
+
+@each_release
+def test_commands_and_options(release) -> None:
+    """Each command takes the arguments, options and choices that it took."""
+    losses = surface.command_losses(read(release, "commands.json"), surface.commands())
+    assert not (lost := unexplained(release, losses)), lost
+
+
+@each_release
+def test_http_api_and_metrics(release, served) -> None:
+    """Routes, operation ids, schema names and fields are there, and no request needs more than it did."""
+    openapi, metrics = served
+    losses = [*surface.openapi_losses(read(release, "openapi.json"), openapi)]
+    losses += [f"metric {m} is gone" for m in read(release, "metrics.json") if m not in metrics]
+    assert not (lost := unexplained(release, losses)), lost
+
+
+@pytest.mark.parametrize(
+    "release", [r for r in RELEASES if (r / "raftoral.proto").exists()], ids=lambda r: r.name
+)
+def test_grpc_methods_and_field_numbers(release) -> None:
+    """`tests/security` compares docs/raftoral.proto with the service that a node offers."""
+    old, new = (
+        surface.proto_facts((folder / "raftoral.proto").read_text())
+        for folder in (release, ROOT / "docs")
+    )
+    assert not (lost := unexplained(release, sorted(old - new))), lost
+
+
+@each_release
+def test_shipped_workflows_keep_their_meaning_hashes(release, tmp_path) -> None:
+    """Otherwise a cluster would refuse the same file under its deployed version."""
+    with tarfile.open(release / "workflows.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    assert surface.meanings(tmp_path / "workflows") == read(release, "meanings.json")
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "is_refused"),
+    [
+        ("a, b=1", "a, b=1, c=2, *, d=3", False),
+        ("a, *, b=1", "a, b=1", False),
+        ("a, /", "renamed, /", False),
+        ("a, b=1", "a", True),
+        ("a, b=1", "a, b", True),
+        ("a, b=1", "a, b=2", True),
+        ("a, b=1", "a, *, b=1", True),
+        ("a, b=1", "a, c=1, b=1", True),
+        ("a", "renamed", True),
+        ("a", "a, *, new", True),
+        ("*args", "a=1", True),
+        ("a, *args", "a", True),
+        ("a, **options", "a", True),
+    ],
+)
+def test_the_comparison_of_signatures(before, now, is_refused) -> None:
+    """It accepts additions, and nothing else."""
+    assert bool([*surface._refusals("f", before.split(", "), now.split(", "))]) == is_refused
