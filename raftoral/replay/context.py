@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftoral.codec import VALUE_DEPTH_MAX, pack, pack_value, unpack
 from raftoral.convert import to_plain
@@ -15,6 +15,7 @@ from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from concurrent.futures import Future
 
     from raftoral.ids import Epoch, RunId
     from raftoral.values import Value
@@ -29,10 +30,30 @@ LAST_HEARTBEAT: Final = "last_heartbeat"
 """The name under which a failure's details keep the last heartbeat of its attempt."""
 
 
+class ResultAccess(Protocol):
+    """What an activity needs in order to keep a copy of its result outside the history."""
+
+    incarnation: str
+    """Distinguishes the run from earlier and later ones with the same id."""
+
+    def is_awaited(self) -> bool:
+        """Return whether the step of a cancelled attempt is still open, so that another attempt may follow."""
+
+    def seal(self, data: bytes, function: str) -> Future[bytes]:
+        """Return a packed result as it may be stored: encrypted if the run is.
+
+        ``function`` is the qualified name of what returned it. If that is the activity itself, a result that the
+        workflow would reject fails here with ``BadResult``.
+        """
+
+    def open(self, stored: bytes) -> Future[bytes]:
+        """Return the packed result that `seal` was given."""
+
+
 class Pulse:
     """What an attempt under way and its owner exchange, from any thread, without a wake-up."""
 
-    __slots__ = ("beaten_at", "cancelled", "clock", "told")
+    __slots__ = ("beaten_at", "cancelled", "clock", "results", "told")
 
     def __init__(
         self, clock: Callable[[], float] = lambda: 0.0, last_heartbeat: Value = None
@@ -42,6 +63,7 @@ class Pulse:
         self.beaten_at = clock()
         self.told = b"" if last_heartbeat is None else pack(last_heartbeat)
         self.cancelled = False
+        self.results: ResultAccess | None = None
 
     def beat(self, packed: bytes) -> None:
         """Note that the attempt is alive, and its packed details (empty: no new ones)."""

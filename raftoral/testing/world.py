@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import inspect
+import os
 from collections import deque
 from concurrent.futures import Future
 from contextlib import nullcontext
@@ -61,6 +62,7 @@ from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.runtime.base.routing import refusal_of
+from raftoral.runtime.execution.results import PlainResults
 from raftoral.runtime.history.rhx import exported
 from raftoral.testing.mocks import Takes, limits_of, outcome_of
 from raftoral.values import millis_of
@@ -165,6 +167,8 @@ class World:
         self._machine = Execution()
         self._store = MemoryKeyValue()
         self._index = 0
+        self._token = os.urandom(8).hex()
+        """Ids and times repeat in every world, and two worlds may use one real database."""
         self._live: dict[RunId, Live] = {}
         self._pending: list[events.Event] = []
         self._planned: list[tuple[Millis, int, Callable[[], object]]] = []
@@ -392,6 +396,7 @@ class World:
         if self._rejoins and wait.effect.options.outcome_of is None:
             wait.unsure = outcome_unknown(wait.failure)  # This attempt reports for the lost one.
         pulse = Pulse(last_heartbeat=wait.last_heartbeat)
+        pulse.results = PlainResults(f"{self._token}/{run.started_at}")
         known = pulse.told
         context = live.core.context(wait, pulse)
         context.memory.settle = partial(self._settle_part, live, wait.path, context.memory)

@@ -184,6 +184,11 @@ class Attempts:
         """Return the monotonic seconds that limits are counted in."""
         return self._loop.time()
 
+    def function_of(self, activity: str) -> Callable[..., Any] | None:
+        """Return the function that is registered under a name."""
+        found = self._registry.activities.get(activity)
+        return None if found is None else found.function
+
     def start(
         self,
         effect: Compute[Any],

@@ -39,6 +39,7 @@ from raftoral.replay.context import Pulse
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.history import Remembered, encode
 from raftoral.replay.rules import CURRENT
+from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
 if TYPE_CHECKING:
@@ -232,6 +233,7 @@ class Driver:
             self._soon(live, path)
             return
         pulse = Pulse(self._attempts.clock, wait.last_heartbeat)
+        pulse.results = NodeResults(live, wait, self._loader, self._attempts)
         context = live.core.context(wait, pulse)
         context.memory.refusal = self._port.refusal(_A_PART) or context.memory.refusal
         permit = live.permits.get(path)

@@ -44,7 +44,7 @@ class Vault:
         self.backlog: deque[Committed | Parked] = deque()
         """What has happened, and waits until its events are opened."""
         self.problem = ""
-        self._sealer = sealer
+        self.sealer = sealer
         self._port = port
         self._run = run
         self._opened = opened
@@ -79,9 +79,9 @@ class Vault:
         try:
             for each in lacking:
                 if isinstance(each, Sealed):
-                    self._plain[each] = await self._sealer.open(each)
+                    self._plain[each] = await self.sealer.open(each)
                 else:
-                    self._plain[each] = await self._sealer.open_event(each)
+                    self._plain[each] = await self.sealer.open_event(each)
             self.problem = ""
         except RaftoralError as error:
             await self._wait(error)
@@ -110,7 +110,7 @@ class Vault:
 
     def call(self, plain: bytes) -> bytes:
         """Return what the group knows a call by."""
-        return plain if plain in map(str.encode, NOTES) else self._sealer.bare(plain)
+        return plain if plain in map(str.encode, NOTES) else self.sealer.bare(plain)
 
     # -------------------------------------------------------------- sealing
     def submit(self, settle: Settle, tell: Callable[[Result | RaftoralError], None]) -> None:
@@ -134,7 +134,7 @@ class Vault:
         self._sealing = None
 
     async def _sealed(self, settle: Settle) -> Settle:
-        events = [await self._sealer.seal_event(data, self._run.search) for data in settle.events]
+        events = [await self.sealer.seal_event(data, self._run.search) for data in settle.events]
         chain = self._tips.get(settle.chain, settle.chain)
         tip = chained(settle.chain, in_history(settle.events))
         self._tips = {tip: chained(chain, in_history(events))}

@@ -30,6 +30,7 @@ from raftoral.replay.failures import raised
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
 from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.results import RemoteResults
 from raftoral.runtime.execution.workers import LENGTH, MAIN, framed
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ class Worker:
         self._sending = threading.Lock()
         self._jobs: queue.SimpleQueue[list[Any]] = queue.SimpleQueue()
         self._pulse: Pulse | None = None
+        self._results: RemoteResults | None = None
 
     def serve(self) -> None:
         """Do jobs until the node hangs up, which ends the process."""
@@ -84,9 +86,18 @@ class Worker:
         elif kind == "cancel":
             if self._pulse is not None:
                 self._pulse.cancelled = True
+        elif kind == "result":
+            if self._results is not None:
+                self._results.receive(*fields)
         else:
+            incarnation, *job = fields
             self._pulse = RemotePulse(self._send)
-            self._jobs.put([self._pulse, *fields])
+            if incarnation is not None:
+                self._pulse.results = self._results = RemoteResults(incarnation, self._request)
+            self._jobs.put([self._pulse, *job])
+
+    def _request(self, data: bytes, function: str | None) -> None:
+        self._send(framed("result", data, function))
 
     def _message(self) -> list[Any]:
         (length,) = LENGTH.unpack(self._bytes(LENGTH.size))

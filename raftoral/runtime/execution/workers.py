@@ -24,6 +24,7 @@ from raftoral.convert import to_plain
 from raftoral.errors import CorruptionError
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.results import respond
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,8 +82,10 @@ def request_of(
     module = function.__module__
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
     plain = to_plain([list(call.args), dict(call.kwargs)])
+    results = context.pulse.results
     return framed(
         "run",
+        None if results is None else results.incarnation,
         [module, file or "", function.__qualname__],
         [call.activity, typed],
         pack(plain, floats=True, names=("args", "kwargs")),
@@ -139,12 +142,13 @@ class Workers:
             elif len(self._workers) < self._most:
                 worker = _Worker(self, self._loop)
                 self._workers.add(worker)
-                self._spawn(worker.connect())
+                self.spawn(worker.connect())
                 return  # It asks for work when it is ready.
             else:
                 return
 
-    def _spawn(self, work: Any) -> None:
+    def spawn(self, work: Any) -> None:
+        """Run a coroutine as a task, and keep that until it ends."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -163,7 +167,7 @@ class Workers:
         """See to what a worker leaves whose connection has ended."""
         self.leaves(worker)
         if not self._closed:
-            self._spawn(self._bury(worker))
+            self.spawn(self._bury(worker))
 
     async def _bury(self, worker: _Worker) -> None:
         code = await self._loop.run_in_executor(None, worker.process.wait)
@@ -264,6 +268,10 @@ class _Worker(asyncio.Protocol):
             if self.job is not None:
                 self.job.pulse.beat(fields[0])
             return
+        if kind == "result":
+            if self.job is not None:
+                self._workers.spawn(self._respond(self.job, *fields))
+            return
         if kind == "trace":
             if self.job is not None:
                 self.job.trace = fields[0].decode("utf-8", "replace")
@@ -277,6 +285,12 @@ class _Worker(asyncio.Protocol):
         self.ready = True
         self._idle = self._loop.call_later(IDLE_S, self.retire)
         self._workers.free(self)
+
+    async def _respond(self, job: Job, data: bytes, function: str | None) -> None:
+        assert job.pulse.results is not None, "a job without it has none in its worker either"
+        response = await respond(job.pulse.results, data, function)
+        if self.job is job:
+            self.send(framed("result", *response))
 
     def retire(self) -> None:
         """End a process that has nothing to do: it ends with its connection."""

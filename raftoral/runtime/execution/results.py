@@ -1,0 +1,140 @@
+"""`ResultAccess` on a node and in a worker process: for activities that store their result themselves."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import pack, unpack_trusted
+from raftoral.errors import CodecFailed
+from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.packing import pack_result
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.registry.loader import Loader
+    from raftoral.replay.context import ResultAccess
+    from raftoral.replay.waits import ComputeWait
+    from raftoral.runtime.execution.attempts import Attempts
+    from raftoral.runtime.execution.driver import Live
+
+_PLAIN: Final = b"p"
+_SEALED: Final = b"s"
+
+
+def resolved(data: bytes) -> Future[bytes]:
+    """Return a future that already has its result."""
+    future: Future[bytes] = Future()
+    future.set_result(data)
+    return future
+
+
+class PlainResults:
+    """For a run that is not encrypted."""
+
+    __slots__ = ("__weakref__", "incarnation")
+
+    def __init__(self, incarnation: str) -> None:
+        self.incarnation = incarnation
+
+    def is_awaited(self) -> bool:
+        """See `ResultAccess`."""
+        return True
+
+    def seal(self, data: bytes, function: str) -> Future[bytes]:
+        """See `ResultAccess`."""
+        return resolved(_PLAIN + data)
+
+    def open(self, stored: bytes) -> Future[bytes]:
+        """See `ResultAccess`."""
+        if not stored.startswith(_PLAIN):
+            raise CodecFailed("the stored result of this step is encrypted, and its run is not")
+        return resolved(stored[1:])
+
+
+class NodeResults(PlainResults):
+    """For an attempt on the node that owns the run; made in the node's loop, used from any thread."""
+
+    __slots__ = ("_attempts", "_live", "_loader", "_loop", "_vault", "_wait")
+
+    def __init__(self, live: Live, wait: ComputeWait, loader: Loader, attempts: Attempts) -> None:
+        self.incarnation = str(live.core.run.started_at)
+        self._live, self._wait, self._loader, self._vault = live, wait, loader, live.vault
+        self._attempts, self._loop = attempts, asyncio.get_running_loop()
+
+    def is_awaited(self) -> bool:
+        """See `ResultAccess`."""
+        replay = self._live.core.replay
+        wait = None if replay is None else replay.waits.get(self._wait.path)
+        return getattr(wait, "effect", None) is self._wait.effect
+
+    def seal(self, data: bytes, function: str) -> Future[bytes]:
+        """See `ResultAccess`."""
+        effect, definition = self._wait.effect, self._live.definition
+        if effect.call.function is None and definition is not None:
+            # A call by name is checked against the workflow's declaration, not the function's.
+            name = effect.call.activity
+            if getattr(self._attempts.function_of(name), "__qualname__", None) == function:
+                value = pack_result(effect, unpack_trusted(data))
+                self._loader.checked_result(definition, name, value)
+        if self._vault is None:
+            return super().seal(data, function)
+        sealer = self._vault.sealer
+
+        async def sealed() -> bytes:
+            whole = await sealer.seal(data)
+            return _SEALED + pack(whole, bytes_max=2 * len(whole.data) + 1024)
+
+        return asyncio.run_coroutine_threadsafe(sealed(), self._loop)
+
+    def open(self, stored: bytes) -> Future[bytes]:
+        """See `ResultAccess`."""
+        if self._vault is None or not stored.startswith(_SEALED):
+            return super().open(stored)
+        opening = self._vault.sealer.open(unpack_trusted(stored[1:]))
+        return asyncio.run_coroutine_threadsafe(opening, self._loop)
+
+
+class RemoteResults:
+    """For an attempt in a worker process: its node does the work, see `respond`. One request at a time."""
+
+    def __init__(self, incarnation: str, send: Callable[..., None]) -> None:
+        self.incarnation = incarnation
+        self._send = send
+        self._response: Future[bytes] = Future()
+
+    def is_awaited(self) -> bool:
+        """A process whose attempt is cancelled is about to be killed."""
+        return False
+
+    def seal(self, data: bytes, function: str) -> Future[bytes]:
+        """See `ResultAccess`."""
+        return self._request(data, function)
+
+    def open(self, stored: bytes) -> Future[bytes]:
+        """See `ResultAccess`."""
+        return self._request(stored, None)
+
+    def _request(self, data: bytes, function: str | None) -> Future[bytes]:
+        response = self._response = Future()
+        self._send(data, function)
+        return response
+
+    def receive(self, ok: bool, data: bytes) -> None:
+        """Take the node's response."""
+        if ok:
+            self._response.set_result(data)
+        else:
+            self._response.set_exception(as_error(unpack_trusted(data)))
+
+
+async def respond(results: ResultAccess, data: bytes, function: str | None) -> tuple[bool, bytes]:
+    """On the node: return the response to a request of `RemoteResults`."""
+    try:
+        future = results.open(data) if function is None else results.seal(data, function)
+        return True, await asyncio.wrap_future(future)
+    except Exception as error:
+        failure: Any = failure_of(error)
+        return False, pack(failure)
