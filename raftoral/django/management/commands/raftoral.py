@@ -1,0 +1,82 @@
+"""`manage.py raftoral ...`: the command line, with the project's settings and registry."""
+
+from __future__ import annotations
+
+import os
+import sys
+from argparse import REMAINDER
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+
+from raftoral import cli
+from raftoral.cli import serving
+from raftoral.django import project
+from raftoral.errors import UsageError
+from raftoral.transport.unix import UNIX, socket_of
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser
+    from collections.abc import Sequence
+
+REGISTRY: Final = "raftoral.django:registry"
+
+_DEFAULTS: Final[dict[str, dict[str, object]]] = {
+    "amend": {"file": REGISTRY},
+    "deploy": {"files": [REGISTRY]},
+    "lint": {"targets": [REGISTRY]},
+    **{name: {"app": REGISTRY} for name in ("check", "dap", "debug", "repl", "replay")},
+}
+
+
+class Command(BaseCommand):
+    """Passes its arguments on to `raftoral`."""
+
+    help = "Run a raftoral command with this project's settings and workflows."
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Take any words; for `call_command`."""
+        parser.add_argument("args", nargs=REMAINDER)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Bypass Django's parser, since options such as `--help` and `--version` belong to the commands."""
+        try:
+            code = _run(_without_djangos_options(argv[2:]), ends_process=True)
+        except (ImproperlyConfigured, UsageError) as error:
+            self.stderr.write(f"raftoral: {error}")
+            code = 2
+        sys.exit(code)
+
+    def handle(self, *args: str, **options: Any) -> None:
+        """Run the command for `call_command`."""
+        if code := _run(args, ends_process=False):
+            raise CommandError(f"raftoral {' '.join(args[:1])} failed", returncode=code)
+
+
+def _without_djangos_options(words: Sequence[str]) -> list[str]:
+    """Drop the options that Django has already acted on."""
+    kept, rest = [], iter(words)
+    for word in rest:
+        if word in ("--settings", "--pythonpath"):
+            next(rest, None)
+        elif not word.startswith(("--settings=", "--pythonpath=")):
+            kept.append(word)
+    return kept
+
+
+def _run(words: Sequence[str], *, ends_process: bool) -> int:
+    if [*words[:1]] == ["dev"]:
+        raise UsageError('in a Django project, set "dev": DEBUG in RAFTORAL and use `runserver`')
+    options = project.options()
+    if options.get("data") is not None:
+        os.environ.setdefault("RAFTORAL_NODE", f"{UNIX}{socket_of(options['data'])}")
+    if isinstance(options.get("encryption"), str | Path):
+        os.environ.setdefault("RAFTORAL_ENCRYPTION", str(options["encryption"]))
+    token = serving.project.set({"http": None, **options, "app": REGISTRY})
+    try:
+        return cli.main(words, defaults=_DEFAULTS, ends_process=ends_process)
+    finally:
+        serving.project.reset(token)

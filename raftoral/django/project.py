@@ -1,0 +1,71 @@
+"""What a Django project declares: the setting ``RAFTORAL``, and the `workflows` module of each app."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Mapping
+from difflib import get_close_matches
+from importlib import import_module
+from typing import Any
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import module_has_submodule
+
+import raftoral
+from raftoral.registry.app import Registry
+from raftoral.replay.effects import Activity, Queue, Workflow
+
+
+def configured() -> dict[str, Any]:
+    """Return the setting ``RAFTORAL`` with lowercase keys; `ImproperlyConfigured` for an unknown one."""
+    from raftoral.runtime.node import Node
+
+    given = getattr(settings, "RAFTORAL", {})
+    if not isinstance(given, Mapping):
+        raise ImproperlyConfigured(
+            f'RAFTORAL is a dict such as {{"data": BASE_DIR / "data"}}, not {type(given).__name__}'
+        )
+    known = [name for name in inspect.signature(Node).parameters if name != "registry"]
+    options = {str(key).lower(): value for key, value in given.items()}
+    for key in options.keys() - known:
+        close = "".join(f"; did you mean {each!r}?" for each in get_close_matches(key, known, 1))
+        raise ImproperlyConfigured(f"RAFTORAL has the unknown key {key!r}{close}")
+    return options
+
+
+def options() -> dict[str, Any]:
+    """Return the arguments of the project's node: the setting, then the environment, then the file."""
+    return raftoral.settings(**configured())
+
+
+@functools.cache
+def registry() -> Registry:
+    """Return the workflows, activities, queues and registries in the `workflows` modules of all apps."""
+    if not apps.loading:
+        django.setup()  # For `--app raftoral.django:registry`.
+    found: dict[int, Any] = {}
+    for app in apps.get_app_configs():
+        if module_has_submodule(app.module, "workflows"):
+            for value in vars(import_module(f"{app.name}.workflows")).values():
+                # By `type`, since `isinstance` would evaluate lazy objects such as `settings`.
+                found.update((id(each), each) for each in _members(value))
+
+    def of(kind: type) -> list[Any]:
+        return [each for each in found.values() if issubclass(type(each), kind)]
+
+    return Registry(
+        workflows=of(Workflow),
+        activities=of(Activity),
+        queues=of(Queue),
+        interceptors=[each for one in of(Registry) for each in one.interceptors],
+    )
+
+
+def _members(value: Any) -> list[Any]:
+    if not issubclass(type(value), Registry):
+        return [value]
+    return [value, *value.workflows.values(), *value.activities.values(), *value.queues.values()]

@@ -1,0 +1,69 @@
+"""Starts of runs as values: checked without a node, and recorded for tests."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftoral.codec import pack
+from raftoral.convert import to_plain
+from raftoral.django import project
+from raftoral.errors import UsageError
+from raftoral.machines.runs import check_run_id
+from raftoral.registry.python import python_arguments, python_input
+from raftoral.replay.effects import Workflow
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class Start(NamedTuple):
+    """The start of a run. For a Python workflow of the project, ``input`` maps parameters to values."""
+
+    workflow: str
+    input: Any
+    id: str
+
+
+@dataclass
+class Recording:
+    """The starts inside of one `record_starts`."""
+
+    starts: list[Start] = field(default_factory=list)
+    rolled_back: list[tuple[Start, Callable[[], bool]]] = field(default_factory=list)
+    """Those that wait for a commit, each with a test of whether its transaction was rolled back."""
+
+
+active: list[Recording] = []
+"""Global, so that it includes the threads of async views and of a live test server."""
+
+
+def current() -> Recording | None:
+    """Return the innermost recording."""
+    return active[-1] if active else None
+
+
+def checked(workflow: Any, input: Any, id: str | None, version: int | None = None) -> Start:
+    """Return a start with a copy of its input; raise what `start_run` would for a bad input or id."""
+    code = workflow if isinstance(workflow, Workflow) else _registered(workflow, version)
+    name = workflow if code is None else code.name
+    given = {} if input is None else input
+    plain: Any = to_plain(given) if code is None else python_input(code, given)
+    pack(plain, floats=True)
+    run_id = f"{name}-{os.urandom(12).hex()}" if id is None else id
+    return Start(name, plain if code is None else python_arguments(code, plain), _run_id(run_id))
+
+
+def _run_id(given: object) -> str:
+    if not isinstance(given, str):
+        raise UsageError(f'a run id is a string such as f"order-{{order.pk}}", not {given!r:.60}')
+    return check_run_id(given)
+
+
+def _registered(name: object, version: int | None) -> Workflow[Any, Any] | None:
+    if not isinstance(name, str):
+        raise UsageError(f"{name!r:.60} is neither a workflow nor the name of one")
+    known = project.registry().workflows
+    versions = [each for called, each in known if called == name and version in (None, each)]
+    return known[name, max(versions)] if versions else None

@@ -1,0 +1,78 @@
+"""Starting a run when the current transaction commits, and recording starts in tests."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from django.db import transaction
+
+from raftoral.django import recording
+from raftoral.django.recording import Recording, Start
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.replay.effects import Workflow
+
+__all__ = ["Start", "record_starts", "start_on_commit"]
+
+
+def start_on_commit(
+    workflow: str | Workflow[Any, Any],
+    input: Any = None,
+    *,
+    id: str | None = None,
+    using: str | None = None,
+) -> str:
+    """Start a run once the current transaction of the database ``using`` commits, and return its id.
+
+    ``input`` is that of `Node.start_run`. It is checked and copied now, so a bad one raises inside of the
+    transaction. Outside a transaction the run starts at once. A crash right after the commit loses the start:
+    derive ``id`` from a primary key, so that you can safely repeat it.
+    """
+    start = recording.checked(workflow, input, id)
+    if (recorded := recording.current()) is not None:
+        _record(recorded, start, using)
+        return start.id
+
+    def start_run() -> None:
+        from raftoral.django.nodes import node
+
+        node.start_run(workflow, start.input, id=start.id)
+
+    transaction.on_commit(start_run, using)
+    return start.id
+
+
+def _record(recorded: Recording, start: Start, using: str | None) -> None:
+    connection, committed = transaction.get_connection(using), False
+
+    def commit() -> None:
+        nonlocal committed
+        committed = True
+
+    def is_rolled_back() -> bool:
+        # A `TestCase` never commits, so a callback that is still pending counts as a start.
+        return not committed and all(each[1] is not commit for each in connection.run_on_commit)
+
+    transaction.on_commit(commit, using)
+    recorded.starts.append(start)
+    recorded.rolled_back.append((start, is_rolled_back))
+
+
+@contextmanager
+def record_starts() -> Iterator[list[Start]]:
+    """For tests: record the starts of runs in a list, instead of sending them to a node.
+
+    It covers `start_on_commit`, `node.start` and `node.start_run`. At the end of the block, starts whose
+    transaction was rolled back are removed.
+    """
+    recorded = Recording()
+    recording.active.append(recorded)
+    try:
+        yield recorded.starts
+    finally:
+        recording.active.pop()
+        gone = {id(start) for start, is_rolled_back in recorded.rolled_back if is_rolled_back()}
+        recorded.starts[:] = [start for start in recorded.starts if id(start) not in gone]

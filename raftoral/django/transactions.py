@@ -1,0 +1,151 @@
+"""Transactional activities on Django's databases."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import threading
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
+
+from raftoral import transactions
+from raftoral.errors import UsageError
+from raftoral.replay.context import attempt_context
+from raftoral.transactions import CODEC_WAIT_S, TABLE, Duplicate, Row
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterator, Sequence
+    from concurrent.futures import Future
+
+    from raftoral.replay.effects import Span
+
+F = TypeVar("F", bound="Callable[..., Any]")
+
+TRANSACTIONS_MAX: Final = 16
+"""The default number of transactions that steps have open at once, per process and database."""
+
+_slots: dict[str, threading.Semaphore] = {}
+
+
+@overload
+def transactional(function: F, /) -> F: ...
+@overload
+def transactional(*, using: str = ...) -> Callable[[F], F]: ...
+def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> Any:
+    """Run a function in an atomic block that commits exactly once for its step; put it below `@activity`.
+
+    If the function raises, or its result cannot be stored, the transaction is rolled back. ``using`` names
+    the database. The ORM calls of an ``async def`` function share the transaction too.
+    """
+    if function is None:
+        return functools.partial(transactional, using=using)
+    transactions.check_function(function)
+    is_async = inspect.iscoroutinefunction(function)
+
+    def plain(*args: Any, **kwargs: Any) -> Any:
+        body = async_to_sync(function) if is_async else function
+        database = _Database(using)
+
+        def call(_handle: None) -> Any:
+            # A function that joins another one's transaction gets a savepoint, as with `atomic`.
+            with nullcontext() if database.began else transaction.atomic(using):
+                return body(*args, **kwargs)
+
+        return transactions.run_once(database, function, call)
+
+    async def on_loop(*args: Any, **kwargs: Any) -> Any:
+        return await sync_to_async(plain)(*args, **kwargs)
+
+    return transactions.wrapping(function, on_loop if is_async else plain)
+
+
+def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
+    """Delete old results that no run can need again, and return their number.
+
+    Rows of runs that are live or can be retried stay, whatever their age.
+    """
+    from raftoral.django.nodes import node
+
+    def ask(method: str, run_id: str) -> Any:
+        return getattr(node, method)(run_id)
+
+    return transactions.purge(_Database(using), ask, older_than)
+
+
+class _Database:
+    """`transactions.Database`."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self.began = False
+
+    @property
+    def identity(self) -> Hashable:
+        return "django", self._alias
+
+    @property
+    def _results(self) -> Any:
+        self._check_installed()
+        return apps.get_model("raftoral", "Result").objects.using(self._alias)
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        self.began = True
+        in_step = attempt_context.get(None) is not None
+        with self._slot() if in_step else nullcontext(), transaction.atomic(self._alias):
+            yield
+
+    def _slot(self) -> threading.Semaphore:
+        """Django opens a connection for each thread, and a burst of runs has more threads than a server allows."""
+        connection = connections[self._alias]
+        default = 1 if connection.vendor == "sqlite" else TRANSACTIONS_MAX
+        most = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
+        if not isinstance(most, int) or most < 1:
+            raise UsageError(f"RAFTORAL_TRANSACTIONS is a whole number from 1 on, not {most!r:.40}")
+        return _slots.setdefault(self._alias, threading.Semaphore(most))
+
+    def insert(self, row: Row) -> None:
+        results = self._results
+        try:
+            results.bulk_create([results.model(**row._asdict())])  # Sends no model signals.
+        except IntegrityError:
+            raise Duplicate from None
+
+    def update(self, key: str, result: bytes) -> int:
+        if transaction.get_rollback(self._alias):
+            return 0
+        return int(self._results.filter(key=key).update(result=result))
+
+    def select(self, key: str) -> bytes | None:
+        result = self._results.filter(key=key).values_list("result", flat=True).first()
+        return None if result is None else bytes(result)
+
+    def _check_installed(self) -> None:
+        if not apps.is_installed("raftoral.django"):
+            raise UsageError(
+                f'transactional activities need the table {TABLE}: add "raftoral.django" to INSTALLED_APPS, '
+                "and run `manage.py migrate`"
+            )
+
+    def check_table(self) -> None:
+        self._check_installed()
+        if TABLE not in connections[self._alias].introspection.table_names():
+            other = "" if self._alias == DEFAULT_DB_ALIAS else f" --database {self._alias}"
+            raise UsageError(
+                f"the table {TABLE} for the results of transactional activities does not exist; run "
+                f"`manage.py migrate{other}`"
+            )
+
+    def rows(self, before: int, after_key: str, limit: int) -> Sequence[Row]:
+        found = self._results.filter(created_at__lt=before, key__gt=after_key).order_by("key")
+        return [Row(key.hex, *rest) for key, *rest in found.values_list(*Row._fields)[:limit]]
+
+    def delete(self, keys: Sequence[str]) -> int:
+        return int(self._results.filter(key__in=keys).delete()[0])
+
+    def wait(self, future: Future[bytes]) -> bytes:
+        return future.result(CODEC_WAIT_S)

@@ -1,0 +1,357 @@
+"""Activities whose SQL takes effect exactly once; shared by `raftoral.django` and `raftoral.sqlalchemy`.
+
+An attempt first inserts a row under the key of its step, then runs the activity, and then writes the result
+into that row, all in one transaction. The database makes an overlapping attempt wait at its insert, and
+rejects the insert once the first attempt has committed. That attempt then returns the stored result.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import time
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from weakref import WeakKeyDictionary
+
+from raftoral.codec import pack_record, unpack
+from raftoral.convert import from_plain, result_type
+from raftoral.errors import (
+    Cancelled,
+    RaftoralError,
+    ResultExpired,
+    UnknownRun,
+    UsageError,
+    WorkflowFailed,
+)
+from raftoral.replay import history
+from raftoral.replay.context import attempt_context
+from raftoral.replay.effects import Activity, as_span
+from raftoral.replay.memory import Memory
+from raftoral.replay.packing import result_bytes
+from raftoral.values import millis_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+    from concurrent.futures import Future
+    from contextlib import AbstractContextManager
+
+    from raftoral.replay.context import ActivityContext, ResultAccess
+    from raftoral.replay.effects import Span
+
+F = TypeVar("F", bound="Callable[..., Any]")
+
+log = logging.getLogger("raftoral.transactions")
+
+TABLE: Final = "raftoral_results"
+PURGE_BATCH: Final = 500
+CODEC_WAIT_S: Final = 60.0
+"""The longest wait for the node to encrypt a result; it never responds if it stops meanwhile."""
+
+
+class Row(NamedTuple):
+    """The columns of the table, except the result. ``created_at`` is in milliseconds since 1970."""
+
+    key: str
+    run_id: str
+    generation: int
+    step: str
+    created_at: int
+
+
+class Duplicate(Exception):
+    """The table already has a committed row with this key."""
+
+
+class Database(Protocol):
+    """The application's database, for one call."""
+
+    @property
+    def identity(self) -> Hashable:
+        """Equal for all objects that use the same table."""
+
+    def transaction(self) -> AbstractContextManager[Any]:
+        """Begin a transaction and give what the activity gets of it. It commits unless the block raises."""
+
+    def insert(self, row: Row) -> None:
+        """Insert a row without a result, in the open transaction; raise `Duplicate`."""
+
+    def update(self, key: str, result: bytes) -> int:
+        """Set the result of a row, in the open transaction; return the number of rows changed."""
+
+    def select(self, key: str) -> bytes | None:
+        """Return the committed result under a key."""
+
+    def check_table(self) -> None:
+        """Raise `UsageError` if the table does not exist."""
+
+    def rows(self, before: int, after_key: str, limit: int) -> Sequence[Row]:
+        """Return rows that were created before a time, in the order of their keys."""
+
+    def delete(self, keys: Sequence[str]) -> int:
+        """Delete rows, and return their number."""
+
+    def wait(self, future: Future[bytes]) -> bytes:
+        """Return the result of a future, within `CODEC_WAIT_S`."""
+
+
+_open: ContextVar[Mapping[Hashable, Any]] = ContextVar("transactions")
+"""The transactions around the running code, by database."""
+
+_used: WeakKeyDictionary[ResultAccess, set[Hashable]] = WeakKeyDictionary()
+"""The keys that each attempt has used."""
+
+
+def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None = None) -> F:
+    """Make ``wrapper`` look like ``function``, without the parameter at the position ``injected``."""
+    functools.update_wrapper(wrapper, function)
+    signature = inspect.signature(function, follow_wrapped=False)
+    parameters = [*signature.parameters.values()]
+    if injected is not None:
+        given = parameters[injected] if injected < len(parameters) else None
+        if given is None or given.kind > given.VAR_POSITIONAL:
+            raise UsageError(
+                f"{function.__qualname__} needs a first parameter for the session or connection"
+            )
+        if given.kind is not given.VAR_POSITIONAL:
+            del parameters[injected]
+        name = [*inspect.signature(function).parameters][injected]
+        hints = inspect.get_annotations(function)
+        wrapper.__annotations__ = {each: hint for each, hint in hints.items() if each != name}
+    wrapper.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return wrapper
+
+
+def check_function(function: object) -> None:
+    """Raise `UsageError` for what cannot be made transactional."""
+    if isinstance(function, Activity):
+        raise UsageError(f"activity {function.name}: put `@activity` above `@transactional`")
+    if not callable(function) or not hasattr(function, "__qualname__"):
+        raise UsageError(f"`transactional` decorates a function, not {function!r:.60}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(
+            f"{function.__qualname__} is a generator; only activities are transactional"
+        )
+
+
+def run_once(database: Database, function: Callable[..., Any], call: Callable[[Any], Any]) -> Any:
+    """Return ``call(transaction)``, or the result that it committed in an earlier attempt of this step.
+
+    ``function`` declares the type of the result. Inside another transactional function of the same database
+    the call joins its transaction. Outside an attempt it gets a transaction, and no row is written.
+    """
+    around = _open.get({})
+    if database.identity in around:
+        return call(around[database.identity])
+    context = attempt_context.get(None)
+    results = None if context is None else context.pulse.results
+    if context is None or results is None:
+        with _transaction(database) as handle:
+            return _not_awaitable(function, call(handle))
+    step = _Step(database, function, context, results)
+    used, claim = _used.setdefault(results, set()), (database.identity, step.row.key)
+    if claim in used:
+        raise UsageError(
+            f"{function.__qualname__} would be the second transaction of step `{context.path}`, and a repeated "
+            "attempt could not tell the two apart. Make it a step of its own, or name it: "
+            '`remember("name", function, ...)`'
+        )
+    used.add(claim)
+    try:
+        return step.run(call)
+    except BaseException:
+        used.discard(claim)
+        raise
+
+
+@contextmanager
+def _transaction(database: Database) -> Iterator[Any]:
+    with database.transaction() as handle:
+        token = _open.set({**_open.get({}), database.identity: handle})
+        try:
+            yield handle
+        finally:
+            _open.reset(token)
+
+
+def _not_awaitable(function: Callable[..., Any], result: Any) -> Any:
+    if inspect.iscoroutine(result):
+        result.close()
+        raise UsageError(
+            f"{function.__qualname__} returns a coroutine, which would run after the commit; put "
+            "`@transactional` directly above the `async def`"
+        )
+    return result
+
+
+def key_of(context: ActivityContext, incarnation: str) -> str:
+    """Return the key of a step: 128 bits, as hexadecimal digits.
+
+    It changes with the step's default idempotency key, and also when a run id is used again. Keys in stored
+    rows depend on this formula.
+    """
+    parts = (context.run_id, incarnation, context.generation, context.path, context.part)
+    return sha256(pack_record(parts)).hexdigest()[:32]
+
+
+class _Absent(Exception):
+    """Rolls back an insert that only tested whether the row exists."""
+
+
+class _Step:
+    """One attempt to commit a step."""
+
+    def __init__(
+        self,
+        database: Database,
+        function: Callable[..., Any],
+        context: ActivityContext,
+        results: ResultAccess,
+    ) -> None:
+        self._database = database
+        self._function = function
+        self._context = context
+        self._results = results
+        key = key_of(context, results.incarnation)
+        self.row = Row(key, context.run_id, context.generation, context.path, _now())
+
+    def run(self, call: Callable[[Any], Any]) -> Any:
+        inserted = committing = False
+        try:
+            with _transaction(self._database) as handle:
+                self._insert()
+                inserted = True
+                result = self._execute(call, handle)
+                committing = True
+        except Exception as error:
+            if committing:
+                return self._after_failed_commit(error)
+            if inserted:
+                raise
+            if isinstance(error, Duplicate):
+                return self._stored()
+            self._explain_missing_table()
+            if self._context.attempt > 1:
+                raise _unknown(error) from error
+            raise
+        return result
+
+    def _insert(self) -> None:
+        if self._context.cancelled:
+            raise Cancelled("this attempt ended before its transaction began")
+        self._database.insert(self.row)
+
+    def _execute(self, call: Callable[[Any], Any], handle: Any) -> Any:
+        """Run the activity, and write its result into the row."""
+        context, name = self._context, self._function.__qualname__
+        memory = Memory(
+            refusal=UsageError(
+                f"{name} cannot use `remember`: a rollback would undo the SQL of a remembered part"
+            )
+        )
+        memory.settle = context.memory.settle
+        token = attempt_context.set(replace(context, memory=memory))
+        try:
+            result = _not_awaitable(self._function, call(handle))
+        finally:
+            attempt_context.reset(token)
+        data = result_bytes(name, self._function, result)
+        stored = self._database.wait(self._results.seal(data, name))
+        if self._database.update(self.row.key, stored) != 1:
+            raise ended_early(name)
+        if context.cancelled and not self._results.is_awaited():
+            raise Cancelled("the step ended before this attempt could commit")
+        return result
+
+    def _stored(self) -> Any:
+        """Return the result that is committed under the key."""
+        try:
+            stored = self._database.select(self.row.key)
+            data = None if stored is None else self._database.wait(self._results.open(stored))
+            if data is not None:
+                return from_plain(unpack(data), result_type(self._function))
+        except Exception as error:
+            raise _unknown(error) from error
+        raise _unknown(ended_early(self._function.__qualname__))
+
+    def _after_failed_commit(self, error: Exception) -> Any:
+        """Find out whether the transaction committed: the response may be lost, or a hook may have raised."""
+        try:
+            # Unlike a query, an insert waits for a commit that is still in progress.
+            with self._database.transaction():
+                self._database.insert(self.row)
+                raise _Absent  # noqa: TRY301
+        except _Absent:
+            pass
+        except Duplicate:
+            log.error(  # noqa: TRY400 - the traceback is that of `error`
+                "run %s, step %s is committed and counts as done, despite this error",
+                self.row.run_id,
+                self.row.step,
+                exc_info=error,
+            )
+            return self._stored()
+        except Exception:
+            raise _unknown(error) from error
+        raise error
+
+    def _explain_missing_table(self) -> None:
+        try:
+            self._database.check_table()
+        except UsageError:
+            raise
+        except Exception:
+            log.debug("cannot list the tables", exc_info=True)
+
+
+def ended_early(name: str) -> UsageError:
+    """Return the error for an activity that has committed or rolled back by itself."""
+    return UsageError(
+        f"{name} must not end its own transaction: return to commit, raise to roll back, or use a savepoint"
+    )
+
+
+def _unknown(error: Exception) -> WorkflowFailed:
+    """Return a failure that leaves open whether the step has committed, so that a saga finds out."""
+    return WorkflowFailed(type(error).__name__, str(error), {"outcome": "unknown"})
+
+
+def _now() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def purge(database: Database, ask: Callable[..., Any], older_than: Span) -> int:
+    """Delete the rows older than ``older_than`` that no run can need again; return their number.
+
+    ``ask(method, run_id)`` calls a method of the cluster's node or client.
+    """
+    before = _now() - millis_of(as_span(older_than))
+    database.check_table()
+    deleted, after = 0, "0" * 32
+    while rows := database.rows(before + 1, after, PURGE_BATCH):
+        needed = functools.cache(functools.partial(_oldest_needed, ask))
+        keys = [row.key for row in rows if row.generation < needed(row.run_id)]
+        deleted += database.delete(keys) if keys else 0
+        after = rows[-1].key
+    return deleted
+
+
+def _oldest_needed(ask: Callable[..., Any], run_id: str) -> float:
+    """Return the oldest generation of a run whose steps may be attempted again; infinity for none."""
+    try:
+        run = ask("show", run_id)
+    except (UnknownRun, ResultExpired):
+        return float("inf")
+    if run.status == "completed":
+        return float("inf")
+    if run.generation > 0:
+        # A retry keeps the first event and the keys, whereas `ContinueAsNew` replaces both.
+        with suppress(RaftoralError):
+            first = history.decode(ask("history", run_id).events[0])
+            if isinstance(first, history.RunStarted):
+                return first.generation
+    return 0
