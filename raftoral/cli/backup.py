@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,7 +13,11 @@ import typer
 from raftoral.cli.options import DEFAULT_URL, Url, client, fail, refuse
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import BinaryIO
+
     from raftoral.runtime.backup.recovery import Found
+    from raftoral.storage.backup import BackupReader
     from raftoral.storage.base import Identity
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")]
@@ -29,7 +35,7 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
     The backup is the state of one moment. It contains all inputs and results of the runs and the tokens of
     callbacks, so only you can read the file. An existing file is never replaced.
     """
-    from raftoral.errors import StorageFailed
+    from raftoral.errors import StorageFailed, Unavailable
 
     with client(node) as http:
         try:
@@ -39,15 +45,23 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
         except OSError as error:
             refuse(f"cannot write {file}: {error.strerror}")
         try:
-            with os.fdopen(there, "wb") as out:
+            with os.fdopen(there, "wb") as out, _progress("backing up", None) as advance:
                 for part in http.backup():
-                    out.write(part)
+                    advance(out.write(part))
                 out.flush()
                 os.fsync(there)
             groups, size = _check(file), file.stat().st_size
         except OSError as error:
             file.unlink()
             raise StorageFailed(f"cannot write {file}: {error.strerror}") from None
+        except Unavailable as error:
+            size = file.stat().st_size
+            file.unlink()
+            if not size:
+                raise
+            raise Unavailable(
+                f"the backup failed after {size:,} bytes, and {file} was removed: {error}. The node's log has the cause"
+            ) from None
         except BaseException:
             file.unlink()
             raise
@@ -56,15 +70,54 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
 
 def _check(file: Path) -> int:
     """Read a backup to its end; return how many groups it has."""
-    from raftoral.storage.backup import BackupReader
-
-    with file.open("rb") as source:
+    with _reading(file, "checking") as reader:
         count = 0
-        for _, chunks in BackupReader(source, str(file)).groups():
+        for _, chunks in reader.groups():
             count += 1
             for _ in chunks:
                 pass
     return count
+
+
+@contextmanager
+def _reading(file: Path, doing: str) -> Iterator[BackupReader]:
+    """Open a backup, which may be a pipe, and show how much of it is read."""
+    from raftoral.storage.backup import BackupReader
+
+    try:
+        source = file.open("rb")
+    except OSError as error:
+        refuse(f"cannot read {file}: {error.strerror}")
+    with source, _progress(doing, os.fstat(source.fileno()).st_size or None) as advance:
+        yield BackupReader(_Counted(source, advance), str(file))
+
+
+class _Counted:
+    """A file that reports how many bytes are read."""
+
+    def __init__(self, file: BinaryIO, advance: Callable[[int], None]) -> None:
+        self._file, self._advance = file, advance
+
+    def read(self, size: int, /) -> bytes:
+        data = self._file.read(size)
+        self._advance(len(data))
+        return data
+
+
+@contextmanager
+def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """Yield a function that counts bytes; on a terminal, a line on stderr shows them until the end."""
+    if not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich import progress
+    from rich.console import Console
+
+    clock = progress.TimeRemainingColumn() if total else progress.TimeElapsedColumn()
+    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), clock
+    with progress.Progress(doing, *columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task(doing, total=total)
+        yield lambda size: bar.advance(task, size)
 
 
 def restore(file: File, data: NewData, name: Name = "") -> None:
@@ -73,16 +126,14 @@ def restore(file: File, data: NewData, name: Name = "") -> None:
     This makes the data folder of its first node. Runs, results, schedules and definitions are as they were.
     Other nodes join it with empty data folders.
     """
+    from raftoral.errors import CorruptionError, PeerError
     from raftoral.runtime.backup.refounding import make_folder
-    from raftoral.storage.backup import BackupReader
 
-    try:
-        source = file.open("rb")
-    except OSError as error:
-        refuse(f"cannot read {file}: {error.strerror}")
-    with source:
-        reader = BackupReader(source, str(file))
-        identity = make_folder(data, reader.groups(), name)
+    with _reading(file, "restoring") as reader:
+        try:
+            identity = make_folder(data, reader.groups(), name)
+        except PeerError:  # A damaged chunk is met before the checksum at the end.
+            raise CorruptionError(f"the backup {file} is damaged; use another one") from None
     print(f"{data} has the state of cluster {reader.head.cluster} at {_time(reader.head.at)}")
     _say_next(data, identity)
 

@@ -50,11 +50,10 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
         raise CorruptionError("this state of group 0 belongs to no cluster")
     machine = management.Management()
     now = machine.clock(txn)
-    for key, value in list(txn.scan(b"")):
+    for key, value in [pair for pair in txn.scan(b"") if not pair[0].startswith(_KEPT)]:
         if key.startswith(_NODES):
             txn.put(_GONE + key[len(_NODES) :], value)
-        if not key.startswith(_KEPT):
-            txn.delete(key)
+        txn.delete(key)
     machine.apply(index, now, FormCluster(cluster, formed[1], NEWEST).encode(), txn)
     (kind, node), _ = machine.apply(index, now, AddNode(cluster, name, "", "").encode(), txn)
     assert kind == "ok", node

@@ -9,6 +9,9 @@ ours leads from one group to the next. Runs go on, their next commits wait for s
 The rule it keeps: no clock decides. A member gives its state only if a quorum confirms, after all leaders
 have answered, that nothing was committed behind that entry; else all begin again.
 
+The states are then read chunk by chunk, as fast as the caller takes them. The node that makes the backup renews
+all of them, on every node, for as long as the caller reads.
+
 Source: a consistent cut as in Chandy and Lamport, "Distributed Snapshots" (1985), with held senders in place
 of markers.
 """
@@ -16,10 +19,12 @@ of markers.
 from __future__ import annotations
 
 import asyncio
+import logging
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
-from raftoral.errors import NotLeader, RaftoralError, Unavailable
+from raftoral.errors import NotLeader, RaftoralError, Unavailable, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, Term
 from raftoral.machines import management
 from raftoral.storage.backup import BackupWriter, Head, Place
@@ -41,7 +46,12 @@ AGAIN_S: Final = 0.2
 """How soon all begin again if one group has no leader, or went on."""
 
 UNREAD_S: Final = 60.0
-"""How long a state is kept that is not read; meanwhile it takes disk space."""
+"""How long a backup is kept that is not read, and a state that is not renewed; both take disk space."""
+
+RETRY_S: Final = 30.0
+"""How long a chunk is requested again from a node that does not respond. Clients wait longer than this."""
+
+log = logging.getLogger("raftoral.backup")
 
 
 @dataclass(slots=True)
@@ -51,6 +61,9 @@ class _State:
     export: SnapshotExport
     chunks: Iterator[bytes]
     read_at: float
+    sent: int = 0
+    last: bytes = b""
+    """The newest of the ``sent`` chunks, in case its response is lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +73,15 @@ class _Cut:
     place: Place
     node: NodeId
     name: str
+
+
+@dataclass(slots=True)
+class _Backup:
+    """A backup on its way to the caller; ``cuts`` are the states that are still to be read."""
+
+    cuts: list[_Cut]
+    read_at: float
+    is_dropped: bool = False
 
 
 class Backups:
@@ -73,31 +95,103 @@ class Backups:
         routing.serve("backup.hold", self._hold)
         routing.serve("backup.take", self._take)
         routing.serve("backup.read", self._read)
+        routing.serve("backup.chunk", self._chunk)
+        routing.serve("backup.renew", self._renew)
         routing.serve("backup.digest", self._digest)
         routing.serve("backup.drop", self._drop)
 
     async def stream(self) -> AsyncGenerator[bytes]:
         """Yield the bytes of a backup (`raftoral.storage.backup`).
 
-        Raises `Unavailable` if a group has no leader, or if a node is lost on the way.
+        Raises `Unavailable` if a group has no leader, if a node is lost on the way, or if the caller
+        reads nothing for `UNREAD_S`.
         """
         routing = self._routing
         formed = management.cluster(routing.topology)
         if formed is None:
             raise Unavailable("this node has not heard from its cluster yet; try again")
         cuts = await self._cut_all([MANAGEMENT, *routing.groups()])
+        now, size = asyncio.get_running_loop().time, 0
+        head = Head(formed[0], self._host.stamp_now(MANAGEMENT), routing.node)
+        backup = _Backup(cuts, now())
+        renewing = asyncio.create_task(self._keep(backup))
         try:
-            writer = BackupWriter()
-            yield writer.head(Head(formed[0], self._host.stamp_now(MANAGEMENT), routing.node))
-            for cut in cuts:
-                yield writer.group(cut.place)
-                while chunk := cast(
-                    "bytes", await routing.call(cut.node, "backup.read", [cut.name])
-                ):
-                    yield writer.chunk(chunk)
-            yield writer.end()
+            async with aclosing(self._parts(head, backup.cuts)) as parts:
+                async for part in parts:
+                    backup.read_at = now()
+                    size += len(part)
+                    yield part
+                    backup.read_at = now()
+                    if backup.is_dropped:
+                        raise Unavailable(
+                            f"the backup was dropped because nothing was read for {UNREAD_S:g} s; start it again"
+                        )
+        except RaftoralError as error:
+            log.error("a backup failed after %d bytes: %s", size, error)  # noqa: TRY400
+            raise
+        except (GeneratorExit, asyncio.CancelledError):
+            if backup.cuts:
+                log.warning("a backup ended after %d bytes: its reader has left", size)
+            raise
         finally:
-            await self._drop_all(cuts)
+            renewing.cancel()
+            await self._drop_all(backup.cuts)
+
+    # -------------------------------------------------------------- the stream
+    async def _parts(self, head: Head, cuts: list[_Cut]) -> AsyncGenerator[bytes]:
+        """Yield the file. Each state is dropped, and removed from ``cuts``, once it is read."""
+        writer = BackupWriter()
+        yield writer.head(head)
+        while cuts:
+            yield writer.group(cuts[0].place)
+            number = 0
+            while chunk := await self._fetch(cuts[0], number):
+                yield writer.chunk(chunk)
+                number += 1
+            await self._drop_all([cuts.pop(0)])
+        yield writer.end()
+
+    async def _fetch(self, cut: _Cut, number: int) -> bytes:
+        """Return a chunk of a state. A broken connection or a pause of its node only delays it."""
+        now, call = asyncio.get_running_loop().time, self._routing.call
+        until = now() + RETRY_S
+        while True:
+            try:
+                chunk = await call(cut.node, "backup.chunk", [cut.name, number])
+            except UsageError as error:
+                if type(error) is not UsageError:
+                    raise
+                # Releases up to 0.3 have only this call, which cannot be repeated.
+                chunk = await call(cut.node, "backup.read", [cut.name])
+            except Unavailable as error:
+                if now() > until:
+                    raise Unavailable(
+                        f"node {cut.node} does not send group {cut.place.group} ({error}); start the backup again"
+                    ) from None
+                await asyncio.sleep(AGAIN_S)
+                continue
+            if chunk is None:
+                raise Unavailable(
+                    f"node {cut.node} no longer has the state of group {cut.place.group}: it was restarted, or "
+                    f"cut off for {UNREAD_S:g} s; start the backup again"
+                )
+            return cast("bytes", chunk)
+
+    async def _keep(self, backup: _Backup) -> None:
+        """Renew the states of a backup while it is read; then drop them."""
+        now = asyncio.get_running_loop().time
+        while now() - backup.read_at < UNREAD_S:
+            await asyncio.sleep(UNREAD_S / 6)
+            await _each(
+                self._routing.call(
+                    node, "backup.renew", [cut.name for cut in backup.cuts if cut.node == node]
+                )
+                for node in sorted({cut.node for cut in backup.cuts})
+            )
+        if backup.cuts:
+            backup.is_dropped = True
+            log.warning("a backup was dropped because nothing was read for %g s", UNREAD_S)
+            await self._drop_all(backup.cuts)
 
     # -------------------------------------------------------------- the moment
     async def _cut_all(self, groups: list[GroupId]) -> list[_Cut]:
@@ -172,9 +266,28 @@ class Backups:
         """Return the next chunk of a state; nothing behind the last one."""
         state = self._states.get(name)
         if state is None:
-            raise Unavailable("the node that kept this state was restarted; begin the backup again")
+            raise Unavailable("this node no longer has that state; start the backup again")
+        return await self._chunk(name, state.sent)
+
+    async def _chunk(self, name: str, number: int) -> Value:
+        """Return the next chunk of a state, or the last one again; None if the state is gone."""
+        state = self._states.get(name)
+        if state is None or number not in (state.sent - 1, state.sent):
+            return None
         state.read_at = asyncio.get_running_loop().time()
-        return next(state.chunks, b"")
+        if number == state.sent:
+            try:
+                state.last = next(state.chunks, b"")
+            except RaftoralError:
+                await self._drop(name)  # A failed iterator would look like the end of the state.
+                raise
+            state.sent += 1
+        return state.last
+
+    async def _renew(self, *names: str) -> Value:
+        for name in self._states.keys() & names:
+            self._states[name].read_at = asyncio.get_running_loop().time()
+        return None
 
     async def _digest(self, name: str) -> Value:
         """Return the digest of a state and drop it; others have the loop for most of the time."""
