@@ -19,6 +19,12 @@ NEWEST: Final = 3
 RELEASES: Final = {1: "0.2", 2: "0.3", 3: "0.4"}
 """The first release that reads each format."""
 
+MIGRATED_TO: Final = 3
+"""The format that the unnumbered one of commit a8fbda7 is migrated to, by this and every later release."""
+
+MIGRATED: Final = "+migrated"
+"""What the nodes of a migrated cluster append to its id when they connect, so that old nodes stay apart."""
+
 NEEDS: Final = {
     "node.replaces": 2,
     "node.in_memory": 2,
@@ -46,6 +52,9 @@ NEEDS: Final = {
     "start.rules": 3,
     "settle.rules": 3,
     "event:run.rules": 3,
+    "legacy": 3,
+    "retain": 3,
+    "event:retry.kept": 3,
     # These two begin a format, so they are only written where every node can read it.
     "form.format": OLDEST,
     "format": OLDEST,

@@ -67,6 +67,8 @@ def _bytes(text: str) -> bytes:
 def token_of(text: str) -> Token:
     """Return what a token says; `Refused` if it is not valid."""
     try:
+        if "9" not in text:
+            return _legacy_token(text)
         _, head, secret = text.split("9")
         match unpack_record(_bytes(head)):
             case [str(run_id), int(generation), str(path)] if type(generation) is int:
@@ -77,6 +79,17 @@ def token_of(text: str) -> Token:
     except (CorruptionError, Base32Error, ValueError):
         pass
     raise Refused("unknown_callback", "this is no token of a callback")
+
+
+def _legacy_token(text: str) -> Token:
+    """Return what a token of commit a8fbda7 says, which is one record with the secret inside."""
+    match unpack_record(data := _bytes(text)):
+        case [str(run_id), int(generation), str(path), bytes(secret)] if (
+            type(generation) is int and len(secret) == SECRET_BYTES and _text(data) == text
+        ):
+            return Token(RunId(run_id), generation, path, secret)
+        case _:
+            raise ValueError("no token")
 
 
 # ------------------------------------------------------------------ records

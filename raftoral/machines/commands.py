@@ -772,6 +772,24 @@ class UseCodec(Command):
     mark: bytes
 
 
+@command
+class Legacy(Command):
+    """An entry that was in the log when its node was migrated (`raftoral.machines.legacy`). Never proposed."""
+
+    tag = "legacy"
+    command: bytes
+
+
+@command
+class Retain(Command):
+    """Give up to ``limit`` migrated runs their retention. Repeated, it takes those that are left."""
+
+    tag = "retain"
+    retention: Millis
+    id_retention: Millis
+    limit: int
+
+
 ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
     Signal, SetAside, Update, CompleteCallback, BeatCallback,
@@ -780,7 +798,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, CountRuns,
-    KeepOwners, By,
+    KeepOwners, By, Legacy, Retain,
     UseCodec,
 )  # fmt: skip
 

@@ -109,6 +109,11 @@ class Warned:
     text: str
 
 
+@dataclass(frozen=True, slots=True)
+class Rewritten:
+    """Anything in the group may have changed, as by a snapshot. It precedes all other events."""
+
+
 Event: TypeAlias = (
     RunCreated
     | Settled
@@ -123,5 +128,6 @@ Event: TypeAlias = (
     | Permitted
     | QueuesUsed
     | Warned
+    | Rewritten
     | Unreadable
 )

@@ -40,6 +40,7 @@ from raftoral.machines.events import (
     Permitted,
     QueuesUsed,
     Regenerated,
+    Rewritten,
     RunCreated,
     ScheduleChanged,
     Settled,
@@ -66,6 +67,7 @@ __all__ = [
     "Permitted",
     "QueuesUsed",
     "Regenerated",
+    "Rewritten",
     "RunCreated",
     "ScheduleChanged",
     "Settled",
@@ -108,6 +110,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
     commands.RetryRun: generations.retry,
     commands.Adopt: generations.adopt,
     commands.Forget: retention.forget,
+    commands.Retain: retention.retain,
     commands.Signal: mail.signal,
     commands.SetAside: mail.set_aside,
     commands.Update: mail.update,
@@ -149,6 +152,12 @@ def _apply(step: Step, data: bytes, depth: int) -> Result:
                 return ["ok", [_apply(step, each, depth=1) for each in many]]
             case commands.Delivered() if depth <= 1:
                 return _delivered(step, command)
+            case commands.Legacy(inner) if depth == 0:
+                from raftoral.machines.legacy import entries  # Late: only migrated logs have these.
+
+                entries.apply(step, inner, _HANDLERS)
+                step.events.append(Rewritten())
+                return ["ok"]
             case commands.By() if depth == 0:
                 return _by(step, command)
             case _:

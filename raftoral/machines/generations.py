@@ -68,7 +68,7 @@ def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     assert isinstance(started, RunStarted), "it is the first event of each history"
     rules = max(started.rules, starting.checked_rules(rules))
     children.leave_all(step, run)
-    _clear(step, run)
+    clear(step, run)
     layout.clear(step.txn, layout.again_key(run.id, ""))
     parent = children.parent_of(run.parent)
     begun = run._replace(
@@ -93,17 +93,17 @@ def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     ]
     if run.paused is not None:
         events.append(history.Paused(run.paused))
-    return _store(step, run, begun, events, [step.now] * len(events))
+    return store(step, run, begun, events, [step.now] * len(events))
 
 
-def _clear(step: Step, run: Run) -> None:
+def clear(step: Step, run: Run) -> None:
     """Remove what was kept because of a run's history; not its mailboxes."""
     search.clear(step.txn, run)
     for section in (b"t/", b"k/", b"p/"):
         layout.clear(step.txn, layout.run_prefix(run.id) + section)
 
 
-def _store(
+def store(
     step: Step, old: Run | None, run: Run, events: Sequence[Event], times: Sequence[Millis]
 ) -> Run:
     """Store a run with a new history in place of the old one; emit `Regenerated`."""
@@ -171,7 +171,7 @@ def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
     again.keep_parts(step, run, old, events, cut.undone)
     if renewed:
         again.renew_keys(step, run, events)
-    _clear(step, run)
+    clear(step, run)
     outbox.drop(step.txn, run.untold)
     begun = run._replace(
         generation=run.generation + 1,
@@ -186,7 +186,7 @@ def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
     for opening in cutting.open_steps(events).values():
         if isinstance(opening, ChildRequested):
             children.ask(step, begun, opening)  # It was closed when the run ended.
-    _rebuild(step, begun, events)
+    rebuild(step, begun, events)
     kept = [times[position] for position in cut.kept]
     if cut.takes_back:
         events.append(history.CompensationsRetried())
@@ -194,10 +194,10 @@ def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
     if begun.queue:
         events.append(history.Paused(queued.reason_of(begun)))
         kept.append(step.now)
-    return _store(step, run, begun, events, kept)
+    return store(step, run, begun, events, kept)
 
 
-def _rebuild(step: Step, run: Run, events: Sequence[Event]) -> None:
+def rebuild(step: Step, run: Run, events: Sequence[Event]) -> None:
     """Keep beside a history what a settlement of its events would have left; no mail, no children."""
     for event in events:
         match event:
@@ -269,9 +269,9 @@ def adopt(step: Step, command: commands.Adopt) -> Result:
         parent="",
         generation=run.generation,
     )
-    _rebuild(step, run, events)
+    rebuild(step, run, events)
     times = [Millis(min(at, step.now)) for at in command.times]
-    _store(step, None, run, events, times or [step.now] * len(events))
+    store(step, None, run, events, times or [step.now] * len(events))
     return ["ok", "started", run.version]
 
 

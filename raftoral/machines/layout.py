@@ -5,7 +5,8 @@ Of the group: ``c`` clock, ``k`` members, ``b`` what code they lack, ``s`` slots
 of a group that may still come, ``v/<group><number>`` the runs that messages began, ``z/<id>`` schedules,
 ``g/<id>`` what was answered to requests about them, ``d/<due>`` when they fire, ``t`` the group's age,
 ``i/<digest>`` ids of removed runs, ``j/<due>`` when those are free again, ``u`` what is left to remove,
-``f/<node>`` when a member was started, ``q/`` queues (`raftoral.machines.queues`).
+``f/<node>`` when a member was started, ``q/`` queues (`raftoral.machines.queues`), ``M/<id>`` migrated runs that
+have no retention of their own yet.
 
 Of a run, under ``r/<id>/``: ``s`` its record, ``h/<generation><position>`` events, ``t/<path>`` timers,
 ``c/<path>`` children, ``k/<path>`` callbacks, ``q/<path>`` cells that are searched, ``m/`` and ``u/``
@@ -51,6 +52,8 @@ REMOVED_IDS: Final = b"i/"
 FREE_IDS: Final = b"j/"
 BEGAN: Final = b"v/"
 LEFT_OVER: Final = b"u"
+STARTS: Final = b"f/"
+MIGRATED: Final = b"M/"
 
 STAMP_BYTES: Final = 6
 """How many bytes stand before each stored event: when it was settled, on the group's clock."""
@@ -132,7 +135,7 @@ def cell_key(run_id: RunId, path: str) -> bytes:
 
 def starts_key(node: NodeId) -> bytes:
     """Return the key of when a member was started."""
-    return b"f/" + node.to_bytes(4, "big")
+    return STARTS + node.to_bytes(4, "big")
 
 
 def owner_prefix(node: NodeId) -> bytes:

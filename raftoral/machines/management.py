@@ -43,7 +43,8 @@ GROUPS_MAX: Final = 256
 NAME_LENGTH_MAX: Final = 200
 GROUP_MEMBERS_MAX: Final = 3
 MANAGEMENT_VOTERS_MAX: Final = 5
-_CLUSTER, _CLOCK, _FORMAT = b"C", b"c", b"f"
+_CLUSTER, _CLOCK = b"C", b"c"
+FORMAT: Final = b"f"
 
 Result: TypeAlias = "list[Any]"
 
@@ -110,7 +111,7 @@ def codec_mark(reader: Reader) -> bytes:
 
 def cluster_format(reader: Reader) -> int:
     """Return the format that the cluster's nodes write (`raftoral.formats`)."""
-    return int.from_bytes(reader.get(_FORMAT) or b"", "big") or OLDEST
+    return int.from_bytes(reader.get(FORMAT) or b"", "big") or OLDEST
 
 
 def nodes(reader: Reader) -> Iterator[Node]:
@@ -359,6 +360,12 @@ class Management:
                 case commands.Revoke() as revoked:
                     access.revoke(txn, revoked)
                     return ["ok"], ()
+                case commands.Legacy(inner) if stored := txn.get(FORMAT):
+                    # Under the first format, group 0 applies commands as a8fbda7 did.
+                    txn.delete(FORMAT)
+                    outcome = self.apply(index, at, inner, txn)
+                    txn.put(FORMAT, stored)
+                    return outcome
                 case other:
                     return ["refused", "usage", f"group 0 knows no `{other.tag}`"], ()
         except UsageError as error:
@@ -402,7 +409,7 @@ def _put_format(txn: Transaction, number: int) -> None:
     if number > NEWEST:
         raise ReleaseTooOld(f"format {number} of the cluster")
     if number > cluster_format(txn):
-        txn.put(_FORMAT, bytes([number]))
+        txn.put(FORMAT, bytes([number]))
 
 
 def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequence[Event]]:

@@ -70,7 +70,8 @@ class Say:
 Message: TypeAlias = Begin | Say
 
 
-def _encode(message: Message) -> bytes:
+def encode(message: Message) -> bytes:
+    """Return a message as it is stored."""
     match message:
         case Begin():
             return pack_record(["begin", *astuple(message)])
@@ -88,7 +89,7 @@ def post(step: Step, message: Message) -> int:
     """Add a message and return its number, which is never 0."""
     number = layout.number_of(step.txn.get(layout.LAST_MESSAGE)) + 1
     step.txn.put(layout.LAST_MESSAGE, layout.u64(number))
-    step.txn.put(layout.message_key(number), _encode(message))
+    step.txn.put(layout.message_key(number), encode(message))
     layout.add(step.txn, "outbox", 1)
     step.events.append(OutboxGrew(number))
     return number
@@ -123,7 +124,7 @@ def close(step: Step, number: int, run_id: RunId, how: str) -> None:
         return
     begin = _decode(data)
     assert isinstance(begin, Begin), "a run is begun by another message"
-    step.txn.put(key, _encode(replace(begin, then=how)))
+    step.txn.put(key, encode(replace(begin, then=how)))
 
 
 def _post_close(step: Step, run_id: RunId, how: str) -> None:

@@ -36,10 +36,32 @@ def age(step: Step) -> Millis:
 
 def waits(reader: Reader) -> bool:
     """Return whether anything is kept only until its time is over; else a `Forget` does nothing."""
-    kept = (layout.REMOVABLE, layout.FREE_IDS, layout.BEGAN)
+    kept = (layout.REMOVABLE, layout.FREE_IDS, layout.BEGAN, layout.MIGRATED)
     return reader.get(layout.LEFT_OVER) is not None or any(
         any(True for _ in reader.scan(prefix)) for prefix in kept
     )
+
+
+def lacks_settings(reader: Reader) -> bool:
+    """Return whether migrated runs wait for `retain`. No `Forget` may be proposed before."""
+    return any(True for _ in reader.scan(layout.MIGRATED))
+
+
+def retain(step: Step, command: commands.Retain) -> Result:
+    """Give some migrated runs their retention, which a8fbda7 kept in the settings of its nodes."""
+    txn = step.txn
+    keys = [key for key, _ in islice(txn.scan(layout.MIGRATED), command.limit)]
+    for key in keys:
+        txn.delete(key)
+        run = runs.find(txn, RunId(key[len(layout.MIGRATED) :].decode()))
+        if run is None:
+            continue
+        kept = command.retention
+        if runs.oldest_generation(txn, run) < run.generation:
+            kept = max(kept, run.retention)  # A run outlives its earlier generations.
+        runs.remove(txn, run)
+        runs.put(txn, run._replace(retention=kept, id_retention=command.id_retention), None)
+    return ["ok", len(keys)]
 
 
 def forget(step: Step, command: commands.Forget) -> Result:

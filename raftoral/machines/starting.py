@@ -62,7 +62,7 @@ def start(step: Step, command: commands.StartRun) -> Result:
     check_request(command.request)
     known = runs.find(step.txn, command.run_id)
     if known is not None and not _gives_way(known, command):
-        return _join(step, known, command, parent)
+        return join(step, known, command, parent)
     check_room(step.txn)
     generation = _next_generation(step, command) if known is None else known.generation + 1
     run = outbox.begun(step, _new(step, command, known, generation))
@@ -224,7 +224,7 @@ def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:
     return old is not None and new is not None and new.path != "" and old.asked < new.asked
 
 
-def _join(step: Step, known: Run, command: commands.StartRun, parent: Parent | None) -> Result:
+def join(step: Step, known: Run, command: commands.StartRun, parent: Parent | None) -> Result:
     """Leave the run as it is; a parent that awaits it gets its end, even if it got it before."""
     run = outbox.begun(step, known)
     if parent is not None and parent.awaited:

@@ -196,6 +196,10 @@ def changes(deployed: Definition, here: Definition) -> str:
     release has learnt to follow one more.
     """
     old, new = Interface.of(deployed), Interface.of(here)
+    if not old.pieces and deployed.source:  # Commit a8fbda7 deployed it.
+        from raftoral.registry.legacy import is_same_code
+
+        return "" if is_same_code(deployed.source, here.source) else f"`{deployed.name}`"
     known = {digest for _, digest in new.pieces}
     found = [f"`{name}`" for name, digest in old.pieces if digest not in known]
     options = ("search", "raises", "retention", "id_retention")

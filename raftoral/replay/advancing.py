@@ -241,7 +241,7 @@ class Advancing:
             current_scopes.reset(token)
 
     def _is_bug(self, error: BaseException) -> bool:
-        return self.body is not None and bool(self.body.bug(error))
+        return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def _stand_still(self, branch: Branch, error: BaseException) -> None:
         """Leave a branch where its code has a bug; only a cancellation goes on from there."""
@@ -612,6 +612,7 @@ class Advancing:
             effect.over = True
             return
         branch.blocked = effect
+        effect.in_turn = not self.rules.compensates_concurrently
         self._begin_undoing(branch, effect)
 
     def _begin_undoing(self, caller: Branch, step: TakeBack) -> None:

@@ -91,7 +91,7 @@ class AttemptFailed(NamedTuple):
     """An attempt failed and will be repeated at ``next_at``.
 
     ``attempt`` counts every attempt that began, ``lost`` those of them that had no end, because their
-    owner was lost.
+    owner was lost. ``kept`` puts it into the history whatever its number, as commit a8fbda7 did.
     """
 
     path: str
@@ -99,6 +99,7 @@ class AttemptFailed(NamedTuple):
     error: Failure
     next_at: Millis
     lost: int = 0
+    kept: bool = False
 
 
 class HeartbeatNoted(NamedTuple):
@@ -469,6 +470,7 @@ def is_beside(data: bytes) -> bool:
     failures = event.attempt - event.lost
     return (
         failures > FAILURES_MAX
+        and not event.kept
         and failures & (failures - 1) != 0
         and not parts_to_redo(event.error)
     )
@@ -577,7 +579,7 @@ def _fits(event: Event) -> bool:
             | Logged(str(), str())
         ):
             return True
-        case AttemptFailed(str(), int(), failure, int(), int()):
+        case AttemptFailed(str(), int(), failure, int(), int(), bool()):
             return _is_failure(failure)
         case Remembered(str(), str(part), int(failures), _):
             return part != "" and type(failures) is int and failures >= 0

@@ -351,6 +351,8 @@ class Replay(Advancing):
     def _lose_patience(self, branch: Branch) -> None:
         """Let older compensations go on, if this branch takes back a step for one that waits."""
         caller = branch.caller
+        if not self.rules.compensates_concurrently:
+            return
         if caller is not None and caller.blocked is branch.takes_back:
             self._resume(caller, None)
             self._pump()
@@ -424,10 +426,10 @@ class Replay(Advancing):
                 self._resume(branch, None)
 
     def _computed(self, branch: Branch, wait: ComputeWait, event: ActivityEnded) -> None:
-        undo = wait.effect.options.undo
+        undo, doubts = wait.effect.options.undo, self.rules.compensates_in_doubt
         if not event.ok:
             failure = as_error(event.value, event.attempts)
-            unsure = undo is not None and outcome_unknown(event.value)
+            unsure = doubts and undo is not None and outcome_unknown(event.value)
             if unsure and branch.scopes.undo is not None:
                 branch.scopes.undo.add(event.path, Doubt(wait.effect, failure))
                 self._doubted[event.path] = wait.parts
@@ -450,7 +452,7 @@ class Replay(Advancing):
             except Exception as error:
                 self._throw(branch, error)
                 return
-        if wait.cancelling and branch.cancel_due is not None and _loses(branch):
+        if doubts and wait.cancelling and branch.cancel_due is not None and _loses(branch):
             # Its result is dropped, so what it did is taken back even if it asks for nothing more.
             due, branch.cancel_due = branch.cancel_due, None
             self._throw(branch, due)

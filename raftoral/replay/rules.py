@@ -7,7 +7,7 @@ testing for a release. A run gets the current rules when it continues as new.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 
@@ -17,14 +17,30 @@ class Rules:
 
     number: int
     format: int
+    parks_on_bug: bool = True
+    """An undeclared exception parks the run; else it is a failure like any other."""
+    compensates_in_doubt: bool = True
+    """A saga also compensates a step with an unknown outcome, and a race the last step of a loser."""
+    compensates_concurrently: bool = True
+    """A compensation that keeps failing lets older ones start, and `CompensationFailed` has details."""
 
 
 CURRENT: Final = Rules(number=1, format=3)
 
 EARLIER: Final = Rules(number=0, format=1)
-"""The rules of release 0.3 and before, and of runs that start before the upgrade from there is finished."""
+"""The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from there is finished."""
 
-_BY_NUMBER: Final = {each.number: each for each in (EARLIER, CURRENT)}
+LEGACY: Final = replace(
+    EARLIER,
+    number=-1,
+    format=3,
+    parks_on_bug=False,
+    compensates_in_doubt=False,
+    compensates_concurrently=False,
+)
+"""The rules of commit a8fbda7, for the runs that were migrated from it."""
+
+_BY_NUMBER: Final = {each.number: each for each in (LEGACY, EARLIER, CURRENT)}
 
 
 def rules_of(number: int) -> Rules:

@@ -23,12 +23,12 @@ from raftoral.errors import (
     Unavailable,
     UsageError,
 )
-from raftoral.formats import OLDEST
+from raftoral.formats import MIGRATED, OLDEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId
 from raftoral.machines import access, management
-from raftoral.machines.execution import Execution
+from raftoral.machines.execution import Execution, Rewritten
 from raftoral.machines.management import Management
 from raftoral.registry.loader import Loader
 from raftoral.runtime.base.sealing import Sealer
@@ -174,7 +174,7 @@ class Engine:
     @property
     def cluster(self) -> str:
         """The cluster's id."""
-        return self.transport.local.cluster
+        return self.transport.local.cluster.removesuffix(MIGRATED)
 
     # -------------------------------------------------------------- starting
     async def start(self) -> None:
@@ -190,7 +190,9 @@ class Engine:
             await self.transport.start()
             self.config = self.config.bound_to(self.transport.address)
             self._seeds = Seeds(self.transport, self.config)
-            self._store = store = self._parts.open_store()
+            opening = self._parts.open_folder
+            store = await opening(self._ask_for) if opening else self._parts.open_store()
+            self._store = store
             self._watchdog.start()
             membership = await self._membership(store)
             self._wire(store, membership)
@@ -454,6 +456,9 @@ class Engine:
             for event in events:
                 if isinstance(event, management.Amended):
                     asyncio.get_running_loop().call_soon(self._amended, event.definition.kind)
+            return
+        if events and type(events[0]) is Rewritten:
+            self._replaced(group, _index)
             return
         told = cast("Sequence[execution.Event]", events)
         self.executors[group].applied(told)

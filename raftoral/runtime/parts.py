@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import logging
 import random
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
@@ -16,6 +17,8 @@ from uuid import uuid4
 from raftoral.groups.clock import SystemClock
 from raftoral.ids import NodeId
 from raftoral.runtime.execution.watchdog import Watchdog
+from raftoral.storage.base import MigrationNeeded
+from raftoral.storage.folder import Claim
 from raftoral.storage.memory import MemoryNodeStore
 from raftoral.storage.rocks import RocksNodeStore
 from raftoral.storage.room import Room, room_of
@@ -23,13 +26,12 @@ from raftoral.transport.base import Local, Transport
 from raftoral.transport.tcp import TcpTransport
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from raftoral.groups.clock import Clock
     from raftoral.runtime.config import NodeConfig
     from raftoral.security.tls import Tls
     from raftoral.storage.base import NodeStore
-    from raftoral.storage.folder import Claim
 
 log = logging.getLogger("raftoral.node")
 
@@ -65,6 +67,20 @@ class Parts:
     """How much room the disk has."""
     give_back: Callable[[], object] = bool
     """Gives memory that is free back to the system."""
+    open_folder: Callable[[Callable[[str], None]], Awaitable[NodeStore]] | None = None
+    """Replaces ``open_store`` for a data folder, which may take long; reports what it does meanwhile."""
+
+
+async def _open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
+    """Open the store in a folder; migrate it first if commit a8fbda7 wrote it."""
+    claim = claim or Claim(path)
+    with closing(claim.copy()) as held:  # A store that fails to open closes its claim.
+        with suppress(MigrationNeeded):
+            return RocksNodeStore(path, claim)
+        from raftoral.runtime.migration import migrate_in_thread
+
+        await migrate_in_thread(path, held, report)
+        return RocksNodeStore(path, held.copy())
 
 
 def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) -> Parts:
@@ -76,10 +92,8 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
     chance = random.SystemRandom().randrange
 
     def open_store() -> NodeStore:
-        if config.data is None:
-            log.warning("no data folder is set: this node keeps its data in memory only")
-            return MemoryNodeStore()
-        return RocksNodeStore(config.data, claim)
+        log.warning("no data folder is set: this node keeps its data in memory only")
+        return MemoryNodeStore()
 
     return Parts(
         clock,
@@ -97,6 +111,7 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
         open_store,
         Room if config.data is None else partial(room_of, config.data),
         _give_back(),
+        None if config.data is None else partial(_open_folder, config.data, claim),
     )
 
 

@@ -23,7 +23,19 @@ if TYPE_CHECKING:
     from raftoral.storage.disk import Batch, Disk
 
 RELEASED: Final = "released"
-"""How an identity ends. Folders from before the first release have format 1 and no such word."""
+"""How an identity ends. Folders of commit a8fbda7 have format 1 and no such word."""
+
+
+class MigrationNeeded(UsageError):
+    """The folder was written by commit a8fbda7; see `raftoral.runtime.migration`."""
+
+    @classmethod
+    def of(cls, path: str | None) -> MigrationNeeded:
+        """Return the error for a folder."""
+        return cls(
+            f"the store in {path} was written by commit a8fbda7 and is not migrated yet; start a "
+            "node on it once, which migrates it even if no other node answers"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,10 +117,7 @@ class NodeStore:
                 f"formats up to {NEWEST}; start it with the release that wrote it, or a newer one"
             )
         if fields[3:] != [RELEASED]:
-            raise UsageError(
-                f"the store in {self.path} was written before Raftoral's first release, and its "
-                "format is not read any more; begin with an empty folder"
-            )
+            raise MigrationNeeded.of(self.path)
         cluster, node, name = fields[:3]
         return Identity(cluster, NodeId(node), name, version)
 

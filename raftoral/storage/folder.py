@@ -23,6 +23,7 @@ import fcntl
 import logging
 import mmap
 import os
+from copy import copy
 from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MARK_SYNC_SECONDS: Final = 1.0
+
+MIGRATING: Final = "migrating"
+"""The subfolder of a migration in progress; see `raftoral.storage.legacy`."""
 
 _CLAIM_BYTES: Final = 1_000
 _SLOT_BYTES: Final = 12
@@ -92,6 +96,14 @@ class Claim:
                 raise
         except OSError as error:
             raise _refusal(path, error) from error
+
+    def copy(self) -> Claim:
+        """Return a second handle to the same lock, which is released when both are closed."""
+        assert self._file is not None, "a closed claim holds nothing"
+        other = copy(self)
+        file = other._file = os.dup(self._file)  # noqa: SLF001
+        close_in_forks(file)
+        return other
 
     def close(self) -> None:
         """Let others have the folder."""
@@ -174,7 +186,7 @@ class Folder:
         os.fsync(mark)
         draft.rename(path)
         for folder in (self.path, Path(self.path).parent):
-            _sync_folder(folder)
+            sync_folder(folder)
         return mark
 
     def _hide(self) -> None:
@@ -204,7 +216,8 @@ class Folder:
         raise corruption(self.path, "the file `synced` is not what was written")
 
 
-def _sync_folder(path: str | Path) -> None:
+def sync_folder(path: str | Path) -> None:
+    """Make the names in a folder durable."""
     folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(folder)

@@ -44,8 +44,8 @@ from rocksdict import (
 )
 
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, UsageError
-from raftoral.storage.base import NodeStore
-from raftoral.storage.folder import Folder
+from raftoral.storage.base import MigrationNeeded, NodeStore
+from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption
 from raftoral.storage.wal import Room, cut
 
@@ -245,6 +245,10 @@ class RocksNodeStore(NodeStore):
         clock: Callable[[], float] = perf_counter,
     ) -> None:
         """Open or make it; see `RocksDisk` and `NodeStore` for the errors."""
+        if os.path.exists(Path(path, MIGRATING, "db")):  # noqa: PTH110  # It never raises.
+            if claim is not None:
+                claim.close()
+            raise MigrationNeeded.of(str(path))
         disk = RocksDisk(str(path), claim)
         try:
             super().__init__(disk, clock=clock)

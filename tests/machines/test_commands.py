@@ -78,6 +78,8 @@ EVERY: list[Command] = [
     commands.Enact("order", 2),
     commands.CountRuns(2),
     commands.KeepOwners(),
+    commands.Legacy(b"command"),
+    commands.Retain(Millis(1_000), Millis(2_000), 5),
     commands.By("ann", b"command"),
     commands.AddToken("ab" * 32, "ci", ["read"], 1_000),
     commands.Revoke("ab" * 6, False),

@@ -47,13 +47,15 @@ class TakeBack(Effect[None]):
     leaves it ``alone`` if it goes on before that; then the end of the run waits for it.
     """
 
-    __slots__ = ("alone", "compensation", "error", "over", "path")
+    __slots__ = ("alone", "compensation", "error", "in_turn", "over", "path")
 
     def __init__(self, path: str, compensation: Compute[Any] | Doubt) -> None:
         self.path = path
         self.compensation = compensation
         self.over = False
         self.alone = False
+        self.in_turn = False
+        """Whether the run's rules lack ``compensates_concurrently``."""
         self.error: BaseException | None = None
 
     def flow(self) -> Flow[None]:
@@ -118,6 +120,10 @@ class CompensationFailed(WorkflowFailed):
     def __init__(self, steps: Iterable[TakeBack], cause: BaseException | None) -> None:
         self.steps = [step for step in steps if step.error is not None]
         self.cause = cause
+        if any(step.in_turn for step in self.steps):
+            reasons = "; ".join(f"{step.path}: {step.error}" for step in self.steps)
+            super().__init__("CompensationFailed", reasons)
+            return
         told = "; ".join(f"`{step.path}` is not taken back: {step.error}" for step in self.steps)
         super().__init__(
             "CompensationFailed",

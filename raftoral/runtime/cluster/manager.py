@@ -13,11 +13,12 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final, Protocol
 
-from raftoral.ids import MANAGEMENT, GroupId, NodeId
+from raftoral.ids import MANAGEMENT, GroupId, Millis, NodeId
 from raftoral.machines import management, retention, runs
-from raftoral.machines.commands import Closed, Forget, OwnSlots, Publish, SetZone, TakeOver
+from raftoral.machines.commands import Closed, Forget, OwnSlots, Publish, Retain, SetZone, TakeOver
 from raftoral.runtime.base.steps import Steps
 from raftoral.runtime.cluster.members import Members, moved_away
+from raftoral.values import millis_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -256,6 +257,10 @@ class Manager:
 
     def _forget(self, group: GroupId) -> None:
         command = Forget(FORGET_LIMIT).encode()
+        if retention.lacks_settings(self._host.groups[group].state):
+            kept = (self._config.retention, self._config.id_retention)
+            history, ids = (Millis(millis_of(each)) for each in kept)
+            command = Retain(history, ids, FORGET_LIMIT).encode()
 
         async def until_few() -> None:
             """Repeat it while there is more than one entry takes."""

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.errors import Unavailable, UsageError
-from raftoral.formats import NEWEST
+from raftoral.formats import MIGRATED, NEWEST
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import management
 from raftoral.machines.commands import AddNode, FormCluster, MoveNode
@@ -58,9 +58,8 @@ async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -
 
 
 def _founding(me: Identity, config: NodeConfig) -> AddNode:
-    return AddNode(
-        me.cluster, me.name, config.reachable_at, config.http, in_memory=config.in_memory
-    )
+    nonce = me.cluster.removesuffix(MIGRATED)  # The one that it has always had.
+    return AddNode(nonce, me.name, config.reachable_at, config.http, in_memory=config.in_memory)
 
 
 async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> None:

@@ -489,6 +489,8 @@ class Executor:
                     pass  # The leader's business.
                 case execution.Permitted() | execution.QueuesUsed():
                     pass  # The permits of the node take them; what they are for may be elsewhere.
+                case execution.Rewritten():
+                    pass  # The engine calls `replaced` instead.
                 case execution.Unreadable():
                     pass  # Its group has stopped the node before this.
                 case _:

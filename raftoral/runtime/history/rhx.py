@@ -10,12 +10,13 @@ repeats the history, unless it cuts or hashes a token itself.
 from __future__ import annotations
 
 import hashlib
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.convert import from_plain
 from raftoral.errors import CorruptionError, InvalidInput
+from raftoral.replay.history import check, decode
 from raftoral.runtime.base.sealing import with_events
 from raftoral.runtime.views import HistoryView
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 FORMAT: Final = 1
 NAMES: Final = tuple(field.name for field in fields(HistoryView) if field.name != "stored")
 FIELDS_MIN: Final = 11
-"""How many fields format 1 began with; files from before the first release have fewer."""
+"""How many fields format 1 began with; files of commit a8fbda7 lack ``times``."""
 
 
 def exported(
@@ -55,15 +56,24 @@ def read_rhx(data: bytes) -> HistoryView:
     match record:
         case ["rhx", int(number), *_] if number != FORMAT:
             raise CorruptionError(f"the export has format {number}; this version reads {FORMAT}")
-        case ["rhx", _, *values] if len(values) < FIELDS_MIN:
-            raise CorruptionError(
-                "the export was written before Raftoral's first release, whose format is not read "
-                "any more; export the run again"
-            )
-        case ["rhx", _, *values] if len(values) <= len(NAMES):
+        case ["rhx", _, *values] if len(values) == FIELDS_MIN - 1:
+            values.insert(NAMES.index("times"), [])
+            return _upgraded(_checked(values))
+        case ["rhx", _, *values] if FIELDS_MIN <= len(values) <= len(NAMES):
             return _checked(values)
         case _:
             raise CorruptionError("this is not an exported history (.rhx)")
+
+
+def _upgraded(view: HistoryView) -> HistoryView:
+    """Return an export of commit a8fbda7 as a migrated node would write it."""
+    from raftoral.replay import legacy  # Late: few files need it.
+
+    events = [*map(legacy.upgraded, view.events)]
+    for data in events:
+        check(decode(data))
+    digest = hashlib.sha256(b"".join(events)).hexdigest()
+    return replace(view, events=events, times=legacy.estimated_times(events), sha256=digest)
 
 
 def _checked(values: list[object]) -> HistoryView:

@@ -1,0 +1,226 @@
+"""Applies a log entry of a8fbda7 to a converted state, with the effect that it had there.
+
+Most commands go to the current handlers; the functions here cover where the rules have changed. Each
+run that a command has touched is then stored as `state.converted` would store it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.codec import unpack_record
+from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
+from raftoral.ids import RunId
+from raftoral.kv import Overlay
+from raftoral.machines import commands, layout, outbox, runs, schedules, search, starting
+from raftoral.machines.children import parent_of
+from raftoral.machines.generations import FORK_BYTES_MAX
+from raftoral.machines.growing import finish
+from raftoral.machines.legacy import retrying, state
+from raftoral.machines.step import Refused, Step
+from raftoral.replay import history, legacy
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.command import Command
+
+Handlers: TypeAlias = "Mapping[type[Command], Callable[[Step, Any], object]]"
+
+EVENTS_MAX: Final = 20_000
+BYTES_MAX: Final = 8 * 1024 * 1024
+"""a8fbda7 terminated a run whose history would pass one of these."""
+
+_ARRIVALS: Final = (
+    commands.Cancel,
+    commands.Pause,
+    commands.Resume,
+    commands.CompleteCallback,
+    commands.ChildEnded,
+)
+
+
+def apply(step: Step, data: bytes, handlers: Handlers) -> None:
+    """Apply one entry. It has no result: whoever proposed it was stopped for the migration."""
+    step.txn.put(layout.AGE, state.age_at(step.now))
+    _apply(Step(step.txn, step.index, step.now), data, handlers, depth=0)
+
+
+def _apply(step: Step, data: bytes, handlers: Handlers, depth: int) -> None:
+    with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
+        draft = Overlay(step.txn)
+        playing = replace(step, txn=draft)
+        command = None
+        match unpack_record(data):
+            case ["forget", int(before), int(keep), int(limit)]:
+                _forget(playing, before, keep, limit)
+            case _:
+                command = commands.decode(data)
+                _play(playing, command, handlers, depth)
+        if not isinstance(command, commands.Many | commands.Delivered):
+            _normalize(playing, draft, step.txn, is_arrival=isinstance(command, _ARRIVALS))
+        draft.pour(step.txn)
+
+
+def _play(step: Step, command: Command, handlers: Handlers, depth: int) -> None:
+    match command:
+        case commands.Many(many) if depth == 0:
+            for each in many:
+                _apply(step, each, handlers, depth=1)
+        case commands.Delivered(group, number, low, inner) if depth <= 1:
+            if outbox.take(step, group, number, low):
+                _apply(replace(step, origin=(group, number)), inner, handlers, depth=2)
+        case commands.Settle():
+            _settle(step, command, handlers)
+        case commands.StartRun():
+            _start(step, command, handlers)
+        case commands.RetryRun():
+            retrying.retry(step, command)
+        case commands.Adopt(events=events):
+            if sum(map(len, events)) <= FORK_BYTES_MAX:
+                handlers[commands.Adopt](
+                    step, replace(command, events=[*map(legacy.upgraded, events)])
+                )
+        case commands.OutboxDone(numbers):
+            for number in numbers:
+                _outbox_done(step, number)
+        case commands.Fired():
+            _fire(step, command)
+        case _ if type(command) in handlers:
+            handlers[type(command)](step, command)
+        case _:
+            pass
+
+
+def _settle(step: Step, command: commands.Settle, handlers: Handlers) -> None:
+    """The owner has fenced the settlement by the digest of the old bytes."""
+    run = runs.find(step.txn, command.run_id)
+    if run is None or not run.live or not run.owner or not command.events:
+        return
+    if (command.epoch, command.base) != (run.epoch, run.length):
+        return
+    old = [*map(legacy.original, runs.history(step.txn, run.id))]
+    if command.chain != history.chained(b"", old):
+        return
+    events = [*map(legacy.upgraded, command.events)]
+    if _is_too_long([*old, *command.events]) and not history.is_kind(
+        events[-1], history.ContinuedAsNew
+    ):
+        finish(step, run, _terminated())
+    else:
+        handlers[commands.Settle](step, replace(command, chain=run.chain, events=events))
+
+
+def _is_too_long(old: Sequence[bytes]) -> bool:
+    return len(old) > EVENTS_MAX or sum(map(len, old)) > BYTES_MAX
+
+
+def _terminated() -> history.RunEnded:
+    message = (
+        f"the history would pass its bound of {EVENTS_MAX:,} events or {BYTES_MAX:,} bytes; "
+        "restart with what is needed, or split the work into several runs"
+    )
+    return history.RunEnded(runs.TERMINATED, [history.HISTORY_TOO_LONG, message, {}])
+
+
+def _start(step: Step, command: commands.StartRun, handlers: Handlers) -> None:
+    """A child that had ended was joined by a new parent of the same id, not replaced."""
+    known, parent = runs.find(step.txn, command.run_id), parent_of(command.parent)
+    if (
+        known is None
+        or known.live
+        or parent is None
+        or known.parent == command.parent
+        or (command.request and command.request == known.request)
+        or command.policy == commands.REJECT
+        or (command.policy == commands.RETRY_FAILED and known.status != runs.COMPLETED)
+    ):
+        handlers[commands.StartRun](step, command)
+    elif starting.does_same(known, command):
+        starting.join(step, known, command, parent)
+
+
+def _outbox_done(step: Step, number: int) -> None:
+    """A child was closed even if its parent had asked for it again."""
+    message = outbox.find(step.txn, number)
+    if isinstance(message, outbox.Begin) and message.then:
+        outbox.drop(step.txn, number)
+        outbox.close(step, number, message.run_id, message.then)
+    else:
+        outbox.done(step, commands.OutboxDone([number]))
+
+
+def _fire(step: Step, command: commands.Fired) -> None:
+    """A late firing was treated like a punctual one, unless it was beyond ``catch_up``."""
+    known = schedules.find(step.txn, command.schedule)
+    if known is not None and command.at <= step.now:
+        catch_up = known.plan.catch_up
+        if not catch_up or step.now - command.at <= catch_up:
+            step = replace(step, now=command.at)
+    schedules.fired(step, command)
+
+
+def _forget(step: Step, before: int, keep: int, limit: int) -> None:
+    """Remove up to ``limit`` runs that ended before a time or are not among the ``keep`` newest."""
+    txn = step.txn
+    outbox.let_go(step)
+    surplus = sum(layout.number_of(txn.get(layout.count_key(each))) for each in runs.ENDED) - keep
+    oldest: list[tuple[int, RunId]] = []
+    for due, _, run_id in runs.removable(txn):
+        ended_at = due - commands.RETENTION_MS
+        if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
+            break  # Not before: runs that ended together went by id, and here go by generation.
+        oldest.append((ended_at, run_id))
+    for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
+        if ended_at >= before and removed >= surplus:
+            break
+        run = runs.find(txn, run_id)
+        assert run is not None, "an index names a run that is not there"
+        search.clear(txn, run)
+        runs.remove(txn, run)
+        layout.clear(txn, layout.run_prefix(run_id))
+        txn.delete(layout.MIGRATED + run_id.encode())
+
+
+def _normalize(step: Step, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
+    """Remove from the draft what a8fbda7 did not keep, and store its runs in their converted form."""
+    for key, value in [*draft.writes.items()]:
+        if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
+            run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
+            _store_again(step, run_id, runs.find(before, run_id), is_arrival=is_arrival)
+    for key, value in [*draft.writes.items()]:
+        if key.startswith(layout.STARTS) or state.is_zero_count(key, value):
+            draft.delete(key)
+
+
+def _store_again(step: Step, run_id: RunId, old: runs.Run | None, *, is_arrival: bool) -> None:
+    txn = step.txn
+    run = runs.find(txn, run_id)
+    assert run is not None, "it was just written"
+    if old is not None and old.generation != run.generation:
+        layout.clear(txn, layout.history_prefix(run_id, old.generation))
+        ended_age = step.now if old.live else old.ended_age
+        txn.delete(layout.removable_key(ended_age + old.retention, old.generation, run_id))
+    events = _events(txn, run_id)
+    if (
+        is_arrival
+        and old is not None
+        and len(events) > old.length
+        and _is_too_long([*map(legacy.original, events)])
+    ):
+        run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
+        run = finish(step, run, _terminated())
+        events = _events(txn, run_id)
+    txn.delete(layout.event_key(run_id, run.generation, len(events)))
+    for key, value in state.stored(run, events):
+        if txn.get(key) != value:
+            txn.put(key, value)
+
+
+def _events(reader: Reader, run_id: RunId) -> list[bytes]:
+    """Return a history without `HistoryFull`, which a8fbda7 did not have; it can only be last."""
+    stored = runs.history(reader, run_id)
+    return [legacy.marked(e) for e in stored if not history.is_kind(e, history.HistoryFull)]

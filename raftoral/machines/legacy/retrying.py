@@ -1,0 +1,89 @@
+"""A retry as a8fbda7 applied it: it cut the history in another place, and gave children new ids."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack
+from raftoral.errors import UsageError
+from raftoral.machines import children, generations, mail, outbox, owners, runs
+from raftoral.machines.cutting import open_steps
+from raftoral.machines.starting import check_room
+from raftoral.machines.step import found
+from raftoral.replay import history
+from raftoral.replay.history import ActivityEnded, CallbackEnded, CancelRequested, ChildEnded
+
+if TYPE_CHECKING:
+    from raftoral.machines.commands import RetryRun
+    from raftoral.machines.step import Step
+    from raftoral.replay.history import Event
+    from raftoral.values import Value
+
+
+def retry(step: Step, command: RetryRun) -> None:
+    """Start the next generation of a run that failed, was cancelled or was terminated."""
+    run = found(step, command.run_id)
+    if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
+        return
+    check_room(step.txn)
+    events, dropped = _cut([*map(history.decode, runs.history(step.txn, run.id))])
+    for event in dropped:
+        if isinstance(event, history.SignalReceived | history.UpdateAnswered):
+            mail.put_back(step.txn, run.id, event)
+    generations.clear(step, run)
+    outbox.drop(step.txn, run.untold)
+    generation = run.generation + 1
+    new = run._replace(
+        generation=generation,
+        keys=generation,
+        ended_at=runs.NEVER,
+        untold=0,
+        cancel_asked=any(isinstance(event, CancelRequested) for event in events),
+    )
+    new = owners.housed(step, new)
+    waiting = open_steps(events)
+    for position, event in enumerate(events):
+        if isinstance(event, history.RunStarted):
+            events[position] = event._replace(generation=generation)
+        elif isinstance(event, history.ChildRequested) and waiting.get(event.path) is event:
+            events[position] = asked = event._replace(id=f"{run.id}/{generation}/{event.path}")
+            children.ask(step, new, asked)
+    generations.rebuild(step, new, events)
+    generations.store(step, run, new, events, [step.now] * len(events))
+
+
+def _cut(events: list[Event]) -> tuple[list[Event], list[Event]]:
+    """Return the events that a retry keeps, and those from the failure on."""
+    again, position = _failed_step(events)
+    attempts = history.AttemptFailed | history.AttemptClaimed | history.TimerStarted
+    kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == again)]
+    dropped = events[position:-1]
+    if any(isinstance(e, ActivityEnded) and e.ok and e.path.startswith("undo/") for e in dropped):
+        raise UsageError("a run that has compensated a step cannot be retried")
+    waiting = open_steps(kept).keys() - {again}
+    kept += [e for e in dropped if isinstance(e, ChildEnded | CallbackEnded) and e.path in waiting]
+    return kept, dropped
+
+
+def _failed_step(events: list[Event]) -> tuple[str, int]:
+    """Return the path of the step to repeat, if there is one, and the position to cut at."""
+    end, last = len(events) - 1, events[-1]
+    assert isinstance(last, history.RunEnded), "a run that has ended has an end"
+    if last.status != runs.FAILED:
+        return "", next((at for at, e in enumerate(events) if isinstance(e, CancelRequested)), end)
+    for position in reversed(range(end)):
+        event = events[position]
+        if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
+            continue
+        if _packed(event.value) != _packed(last.value):
+            continue
+        if isinstance(event, CallbackEnded):
+            for at, other in enumerate(events):
+                if isinstance(other, history.CallbackOpened) and other.path == event.path:
+                    return event.path, at
+        return event.path, position
+    return "", end
+
+
+def _packed(value: Value) -> bytes:
+    return pack(value, floats=True, bytes_max=history.EVENT_BYTES_MAX)

@@ -1,0 +1,100 @@
+"""Converts the state of a group as a8fbda7 stored it. See the package for what it may depend on."""
+
+from __future__ import annotations
+
+from dataclasses import astuple, replace
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import CorruptionError
+from raftoral.formats import MIGRATED_TO
+from raftoral.ids import Position, RunId
+from raftoral.machines import commands, layout, management, outbox, runs, schedules
+from raftoral.machines.owners import NOBODY_YET
+from raftoral.replay import history, legacy
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.runs import Run
+
+_RUN_FIELDS: Final = runs.Run._fields.index("request") + 1
+"""How many fields of a run's record a8fbda7 had."""
+
+_NOBODY_UP: Final = "no member of the group is up"
+
+
+def converted_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the state of group 0. No member can go back, so the upgrade is finished at once."""
+    yield from old.scan(b"")
+    yield management.FORMAT, bytes([MIGRATED_TO])
+
+
+def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the state of an execution group, with one run in memory at a time."""
+    events: list[bytes] = []
+    for key, value in old.scan(b""):
+        section = key[:2]
+        if section == b"r/":
+            name, _, inside = key[2:].partition(b"/")
+            if inside.startswith(b"h/"):
+                events.append(legacy.upgraded(value))
+            elif inside == b"s":  # It sorts behind the events.
+                run = runs.find(old, RunId(name.decode().replace("\x01", "/")))
+                if run is None or run.length != len(events):
+                    raise CorruptionError(f"run {name.decode()} has lost some of its events")
+                yield from stored(run, events)
+                events = []
+            else:
+                yield key, value
+        elif section == layout.MESSAGES:
+            yield key, _message(value)
+        elif section == layout.SCHEDULES:
+            schedule = schedules.Schedule("", *unpack_record(value))
+            yield key, pack_record(astuple(schedule)[1:])
+        elif key == layout.CLOCK:
+            yield key, value
+            yield layout.AGE, age_at(layout.number_of(value))
+        elif section != layout.REMOVABLE and not is_zero_count(key, value):
+            yield key, value
+
+
+def age_at(now: int) -> bytes:
+    """Return the stored age of a migrated group. It equals the clock, so retention counts on."""
+    return 2 * layout.u64(now)
+
+
+def is_zero_count(key: bytes, value: bytes | None) -> bool:
+    """Return whether a pair is a counter at zero. Those are left out."""
+    return key.startswith(layout.count_key("")) and value == layout.u64(0)
+
+
+def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the pairs of a run that differ from a8fbda7: history, record and retention."""
+    times = legacy.estimated_times(events, run.ended_at)
+    prefix = layout.history_prefix(run.id, run.generation)
+    for position, (at, data) in enumerate(zip(times, events, strict=True)):
+        yield prefix + layout.u64(position), at.to_bytes(layout.STAMP_BYTES, "big") + data
+    reason = NOBODY_YET if run.reason == _NOBODY_UP else run.reason
+    run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
+        length=Position(len(events)),
+        size=sum(map(len, events)),
+        chain=history.chained(b"", events),
+        warned=False,
+        reason=(run.paused or "") if run.owner else reason,
+        keys=run.generation,
+        ended_age=run.ended_at,
+    )
+    yield layout.record_key(run.id), run.encode()
+    yield layout.MIGRATED + run.id.encode(), b""
+    if not run.live and not run.held:
+        yield layout.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
+
+
+def _message(data: bytes) -> bytes:
+    kind, *fields = unpack_record(data)
+    if kind == "begin":
+        return outbox.encode(outbox.Begin(*fields))
+    say = outbox.Say(*fields)
+    return outbox.encode(replace(say, command=commands.decode(say.command).encode()))

@@ -1,0 +1,122 @@
+"""Events as commit a8fbda7 stored them: named by their classes, and without times.
+
+Only migration and the reader of old exports import this module.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack
+from raftoral.errors import CorruptionError
+from raftoral.replay import history
+from raftoral.replay.history import AttemptFailed, RunStarted, decode, encode, is_kind
+from raftoral.replay.rules import LEGACY
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_TAGS: Final = {
+    "Started": "run",
+    "Set": "cell",
+    "Retry": "retry",
+    "Done": "done",
+    "TimerSet": "timer",
+    "TimerFired": "fired",
+    "Taken": "signal",
+    "Logged": "log",
+    "Ended": "end",
+    "Opened": "open",
+    "Closed": "close",
+    "ChildAsked": "child",
+    "ChildLeft": "childleft",
+    "ChildDone": "childend",
+    "CallbackOpened": "token",
+    "CallbackDone": "callback",
+    "CancelAsked": "cancel",
+    "Paused": "pause",
+    "Resumed": "resume",
+    "Asked": "claim",
+    "Noted": "value",
+    "Updated": "update",
+    "Restarted": "again",
+}
+_FORWARD: Final = {pack(name): pack(tag) for name, tag in _TAGS.items()}
+_BACKWARD: Final = {tag: name for name, tag in _FORWARD.items()}
+
+
+def _renamed(data: bytes, names: dict[bytes, bytes]) -> bytes:
+    """Replace the first item of a packed event. Both the list and the name have one-byte headers."""
+    end = 2 + (data[1] & 0x1F) if len(data) > 1 else 0
+    name = names.get(data[1:end])
+    if name is None:
+        raise CorruptionError(f"these bytes hold no event of commit a8fbda7: {data[:16]!r}")
+    return data[:1] + name + data[end:]
+
+
+def upgraded(data: bytes) -> bytes:
+    """Return an event of a8fbda7 in the current encoding; `CorruptionError` if it is none."""
+    return marked(_renamed(data, _FORWARD))
+
+
+def marked(data: bytes) -> bytes:
+    """Return a current event with the fields set that make it replay as it did in a8fbda7."""
+    if is_kind(data, RunStarted) or history.is_beside(data):
+        match decode(data):
+            case RunStarted() as started:
+                return encode(started._replace(rules=LEGACY.number), floats=True)
+            case AttemptFailed() as failed:
+                return encode(failed._replace(kept=True), floats=True)
+            case _:
+                pass
+    return data
+
+
+def original(data: bytes) -> bytes:
+    """Return the bytes that a8fbda7 stored for an event; the inverse of `upgraded`."""
+    if is_kind(data, RunStarted) or is_kind(data, AttemptFailed):
+        match decode(data):
+            case RunStarted() as started:
+                data = encode(started._replace(rules=0), floats=True)
+            case AttemptFailed() as failed:
+                data = encode(failed._replace(kept=False), floats=True)
+            case _:
+                pass
+    return _renamed(data, _BACKWARD)
+
+
+def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:
+    """Return for each upgraded event the known time that is nearest to it in the history.
+
+    Known are the start, the end (0 if there is none), each ``Now()`` and each timer that fired. No
+    event takes the time of a later timer, which may have waited for months. Times never decrease.
+    """
+    known = {0: 0}
+    timers: dict[str, int] = {}
+    fired: set[int] = set()
+    kinds = (RunStarted, history.TimerStarted, history.TimerFired, history.ValueRecorded)
+    for position, data in enumerate(events):
+        if any(is_kind(data, kind) for kind in kinds):
+            match decode(data):
+                case RunStarted(at=at) | history.ValueRecorded(_, "now", int(at)):
+                    known[position] = at
+                case history.TimerStarted(path, due):
+                    timers[path] = due
+                case history.TimerFired(path) if path in timers:
+                    known[position] = timers[path]
+                    fired.add(position)
+                case _:
+                    pass
+    if ended_at:
+        known[len(events) - 1] = ended_at
+    positions = sorted(known)
+    times: list[int] = []
+    latest = 0
+    for position in range(len(events)):
+        at = bisect_right(positions, position)
+        before, after = positions[at - 1], positions[min(at, len(positions) - 1)]
+        is_nearer = after - position < position - before and after not in fired
+        latest = max(latest, known[after if is_nearer else before])
+        times.append(min(latest, ended_at or history.DUE_MAX))
+    return times

@@ -1,0 +1,164 @@
+"""Migrates a data folder of commit a8fbda7, at the start of its node. Imported only for that.
+
+Each node migrates its own folder and needs no other. It converts the state that it had applied, and keeps
+term, vote and the log entries behind that state, so Raft's guarantees carry over
+(`raftoral.machines.legacy`). `raftoral.storage.legacy` makes the change atomic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import CorruptionError, NodeStopped, StorageFailed
+from raftoral.formats import MIGRATED, MIGRATED_TO
+from raftoral.groups.group import stamped
+from raftoral.ids import MANAGEMENT, Index
+from raftoral.machines import layout, listing
+from raftoral.machines.commands import Legacy
+from raftoral.machines.legacy import state
+from raftoral.raft.messages import EntryKind
+from raftoral.storage import legacy
+from raftoral.storage.rocks import RocksNodeStore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.raft.messages import Entry
+    from raftoral.storage.base import NodeStore
+    from raftoral.storage.folder import Claim
+    from raftoral.storage.group import GroupStore
+
+log = logging.getLogger("raftoral.migration")
+
+BATCH_KEYS: Final = 2_000
+BATCH_BYTES: Final = 1024 * 1024
+LOG_EVERY_S: Final = 5.0
+
+
+async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], None]) -> None:
+    """Run `migrate` without blocking the loop, so that the node answers probes and can be stopped."""
+    stopping = threading.Event()
+
+    def progress(text: str) -> None:
+        if stopping.is_set():
+            raise NodeStopped("this node was stopped while it migrated its data folder")
+        report(text)
+
+    work = asyncio.get_running_loop().run_in_executor(None, migrate, path, claim, progress)
+    try:
+        await asyncio.shield(work)
+    except asyncio.CancelledError:
+        stopping.set()
+        await asyncio.gather(work, return_exceptions=True)
+        raise
+
+
+def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: None) -> None:
+    """Migrate the folder, or finish a migration that was interrupted. ``claim`` stays open.
+
+    ``report`` is called after each batch, and aborts the migration if it raises. Raises `StorageFailed`
+    or `CorruptionError`; nothing is lost then, and the next start tries again.
+    """
+    folder = Path(path)
+    try:
+        if not legacy.is_committed(folder):
+            log.warning("%s was written by commit a8fbda7; migrating it", path)
+            try:
+                _build(folder, claim, report)
+                legacy.commit(folder)
+            except BaseException:
+                with suppress(OSError):
+                    legacy.discard_draft(folder)
+                raise
+        kept = legacy.finish(folder)
+    except (OSError, StorageFailed) as error:
+        raise StorageFailed(
+            f"cannot migrate {path}: {error}. No data is lost. The migration needs room for a "
+            "second copy of the folder; start the node again when the disk has it"
+        ) from error
+    except CorruptionError as error:
+        raise CorruptionError(f"cannot migrate {path}, which is unchanged: {error}") from error
+    log.warning(
+        "%s is migrated. The original is in %s; delete that once you will not go back", path, kept
+    )
+
+
+def _build(folder: Path, claim: Claim, report: Callable[[str], None]) -> None:
+    with (
+        closing(legacy.LegacyStore(folder, claim.copy())) as old,
+        closing(RocksNodeStore(legacy.new_draft(folder))) as new,
+    ):
+        groups = old.groups()
+        counts = (listing.counts(old.group(g).machine) for g in groups if g != MANAGEMENT)
+        progress = _Progress(sum(sum(each.runs.values()) for each in counts), report)
+        for group in groups:
+            _copy_group(old.group(group), new, progress)
+        progress.log()
+        if old.is_retired:
+            new.retire()
+        identity = old.identity()
+        assert identity is not None, "its identity showed that the store is old"
+        # With another cluster id on the wire, old and new nodes refuse each other's connections:
+        # neither could apply the other's entries.
+        new.set_identity(replace(identity, cluster=identity.cluster + MIGRATED, format=MIGRATED_TO))
+
+
+class _Progress:
+    """Counts the migrated runs, and reports them."""
+
+    def __init__(self, total: int, report: Callable[[str], None]) -> None:
+        self.runs = 0
+        self._total = total
+        self._report = report
+        self._logged_at = monotonic()
+
+    def batch_written(self) -> None:
+        self._report("it migrates its data folder")
+        if monotonic() - self._logged_at >= LOG_EVERY_S:
+            self.log()
+
+    def log(self) -> None:
+        self._logged_at = monotonic()
+        log.info("migrated %d of %d runs", self.runs, self._total)
+
+
+def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
+    new = node.group(old.group)
+
+    def flush() -> None:
+        new.stage()
+        node.flush(sync=False)
+        progress.batch_written()
+
+    if old.applied:  # Else this member still waits for its first snapshot.
+        new.bootstrap(old.snapshot().meta)
+        convert = state.converted_management if old.group == MANAGEMENT else state.converted
+        size = 0
+        for key, value in convert(old.machine):
+            new.machine.put(key, value)
+            progress.runs += key.startswith(layout.MIGRATED)
+            size += len(value)
+            if size >= BATCH_BYTES or len(new.machine.writes) >= BATCH_KEYS:
+                flush()
+                size = 0
+    new.set_hard_state(old.initial_state()[0])
+    end = Index(old.last_index() + 1)
+    while (first := Index(new.last_index() + 1)) < end:
+        new.append([*map(_wrapped, old.entries(first, end, BATCH_BYTES))])
+        flush()
+    flush()
+
+
+def _wrapped(entry: Entry) -> Entry:
+    if entry.kind is EntryKind.CONF or not entry.data:
+        return entry
+    command = stamped(entry.data)[1]
+    stamp = entry.data[: len(entry.data) - len(command)]
+    return entry._replace(data=stamp + Legacy(command).encode())

@@ -1,0 +1,88 @@
+"""Opens the store of commit a8fbda7, and puts a migrated one in its place. Imported only for that.
+
+The new store is built in ``migrating/new``; until it is complete, the data folder is what a8fbda7 left.
+Renaming ``db`` to ``migrating/db`` commits the migration. Every step behind that is repeated after a
+crash, and the last one renames ``migrating``, which is then the original data folder, to `ORIGINAL`.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import NodeId
+from raftoral.storage import records
+from raftoral.storage.base import Identity
+from raftoral.storage.folder import MIGRATING, sync_folder
+from raftoral.storage.rocks import RocksNodeStore
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+ORIGINAL: Final = "before-migration"
+
+
+class LegacyStore(RocksNodeStore):
+    """A store of a8fbda7. Its logs and Raft state have today's encoding; its machines do not."""
+
+    def _read_identity(self) -> Identity | None:
+        key = records.IDENTITY_KEY
+        version, cluster, node, name = records.unseal(key, self._disk.get(key) or b"", self.path)
+        return Identity(cluster, NodeId(node), name, version)
+
+
+def is_committed(folder: Path) -> bool:
+    """Return whether only `finish` is left to do."""
+    return (folder / MIGRATING / "db").exists()
+
+
+def new_draft(folder: Path) -> Path:
+    """Return where to build the new store, after removing what an interrupted attempt left."""
+    discard_draft(folder)
+    (folder / MIGRATING).mkdir(mode=0o700)
+    return folder / MIGRATING / "new"
+
+
+def discard_draft(folder: Path) -> None:
+    """Remove a migration that is not committed."""
+    if (folder / MIGRATING).exists() and not is_committed(folder):
+        shutil.rmtree(folder / MIGRATING)
+
+
+def commit(folder: Path) -> None:
+    """Move the original aside. Both stores are closed, and the new one is synced."""
+    work = folder / MIGRATING
+    for name in ("synced", "join"):
+        if (folder / name).exists():
+            shutil.copy(folder / name, work / name)
+            with (work / name).open("rb") as copy:
+                os.fsync(copy.fileno())
+    for each in (work / "new", work, folder):
+        sync_folder(each)
+    _move(folder / "db", work / "db")
+
+
+def finish(folder: Path) -> Path:
+    """Put the new store in place; return the folder that keeps the original."""
+    work = folder / MIGRATING
+    new = work / "new"
+    if (new / "db").exists():
+        if (folder / "db").exists():
+            shutil.rmtree(folder / "db")  # An older release has tried to start here, and failed.
+        _move(new / "db", folder / "db")
+    if (new / "synced").exists():
+        _move(new / "synced", folder / "synced")
+    if new.exists():
+        shutil.rmtree(new)
+    names = (folder / (f"{ORIGINAL}-{n}" if n > 1 else ORIGINAL) for n in count(1))
+    kept = next(each for each in names if not each.exists())
+    _move(work, kept)
+    return kept
+
+
+def _move(source: Path, target: Path) -> None:
+    source.replace(target)
+    for parent in (target.parent, source.parent):
+        sync_folder(parent)
