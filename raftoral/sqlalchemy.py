@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from raftoral import transactions
+from raftoral.convert import signature_of
 from raftoral.errors import UsageError
 from raftoral.transactions import CODEC_WAIT_S, TABLE, Duplicate, Row
 
@@ -75,7 +76,7 @@ class Transactions:
         if inspect.iscoroutinefunction(function) != self._is_async:
             wanted = "`async def`" if self._is_async else "a plain function"
             raise UsageError(f"{function.__qualname__} must be {wanted}, to match its engine")
-        place = int([*inspect.signature(function).parameters][:1] in (["self"], ["cls"]))
+        place = int([*signature_of(function).parameters][:1] in (["self"], ["cls"]))
 
         def plain(*args: Any, **kwargs: Any) -> Any:
             def call(handle: Any) -> Any:

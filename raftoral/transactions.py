@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from raftoral.codec import pack_record, unpack
 from raftoral.convert import from_plain, result_type
+from raftoral.convert.annotations import signature_of, written
 from raftoral.errors import (
     Cancelled,
     RaftoralError,
@@ -109,7 +110,7 @@ _used: WeakKeyDictionary[ResultAccess, set[Hashable]] = WeakKeyDictionary()
 def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None = None) -> F:
     """Make ``wrapper`` look like ``function``, without the parameter at the position ``injected``."""
     functools.update_wrapper(wrapper, function)
-    signature = inspect.signature(function, follow_wrapped=False)
+    signature = signature_of(function, follow_wrapped=False)
     parameters = [*signature.parameters.values()]
     if injected is not None:
         given = parameters[injected] if injected < len(parameters) else None
@@ -119,8 +120,8 @@ def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None =
             )
         if given.kind is not given.VAR_POSITIONAL:
             del parameters[injected]
-        name = [*inspect.signature(function).parameters][injected]
-        hints = inspect.get_annotations(function)
+        name = [*signature_of(function).parameters][injected]
+        hints = written(function)
         wrapper.__annotations__ = {each: hint for each, hint in hints.items() if each != name}
     wrapper.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return wrapper

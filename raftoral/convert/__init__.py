@@ -4,6 +4,7 @@ What an application's classes hold is stored as plain values, and comes back by 
 declares. Everything public is named here.
 """
 
+from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import AS_STORED, BARE, is_text
 from raftoral.convert.hints import (
     flow_result,
@@ -38,6 +39,7 @@ __all__ = [
     "result_type",
     "schema_of",
     "shape",
+    "signature_of",
     "takes_float",
     "to_json",
     "to_plain",

@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 import re
 import typing
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from dataclasses import is_dataclass
 from enum import Enum
-from typing import Any
+from typing import Any, Final
 
+from raftoral.convert.annotations import resolve
 from raftoral.convert.classes import ATOMS, custom_of
 
 
@@ -34,61 +35,79 @@ def shape(kind: Any) -> str:
     return f"{type_text(kind)}({', '.join(inner)})" if inner else type_text(kind)
 
 
-@functools.cache
-def hints_of(function: Callable[..., Any]) -> Mapping[str, Any]:
-    """Return the resolved annotations of ``function``; empty if they cannot be resolved."""
-    try:
-        return typing.get_type_hints(function)
-    except (NameError, TypeError, AttributeError, SyntaxError):
-        return {}
+class Hints:
+    """The types that functions and classes declare, as ``read`` finds them."""
+
+    def __init__(self, read: Callable[[Any], Mapping[str, Any]]) -> None:
+        # Bounded, since each object's bound method is a key of its own.
+        cached = functools.lru_cache(maxsize=16_384)
+        self.of = cached(read)
+        self.result_type = cached(self._result_type)
+        self.takes_float = cached(self._takes_float)
+        self.mentions_float = cached(self._mentions_float)
+
+    def _result_type(self, function: Callable[..., Any]) -> Any:
+        """Return the type that an activity's result comes back as: its return annotation."""
+        kind = self.of(function).get("return", Any)
+        if typing.get_origin(kind) in (Awaitable, Coroutine):
+            return typing.get_args(kind)[-1]
+        return type(None) if kind is None else kind
+
+    def flow_result(self, function: Callable[..., Any] | None) -> Any:
+        """Return the type that a workflow's function results in: ``R`` of its ``Flow[R]``."""
+        if function is None:
+            return Any
+        parts = typing.get_args(self.of(function).get("return", Any))
+        return parts[2] if len(parts) == 3 else Any
+
+    def _takes_float(self, function: Callable[..., Any]) -> bool:
+        """Return whether a parameter of ``function`` declares a float."""
+        hints = self.of(function).items()
+        return any(self.mentions_float(kind) for name, kind in hints if name != "return")
+
+    def _mentions_float(self, kind: Any) -> bool:
+        """Return whether ``kind`` declares a float anywhere, so that a float may be stored for it."""
+        return any(part is float for part in parts_of(kind, self.of))
 
 
-@functools.cache
-def result_type(function: Callable[..., Any]) -> Any:
-    """Return the type that an activity's result comes back as: its return annotation."""
-    kind = hints_of(function).get("return", Any)
-    if typing.get_origin(kind) in (Awaitable, typing.get_origin(typing.Coroutine[Any, Any, Any])):
-        return typing.get_args(kind)[-1]
-    return type(None) if kind is None else kind
-
-
-def flow_result(function: Callable[..., Any] | None) -> Any:
-    """Return the type that a workflow's function results in: ``R`` of its ``Flow[R]``."""
-    if function is None:
-        return Any
-    kind = hints_of(function).get("return", Any)
-    parts = typing.get_args(kind)
-    return parts[2] if len(parts) == 3 else Any
-
-
-@functools.cache
-def takes_float(function: Callable[..., Any]) -> bool:
-    """Return whether a parameter of ``function`` declares a float."""
-    hints = hints_of(function)
-    return any(mentions_float(kind) for name, kind in hints.items() if name != "return")
-
-
-@functools.cache
-def mentions_float(kind: Any) -> bool:
-    """Return whether ``kind`` declares a float anywhere, so that a float may be stored for it."""
-    seen: set[int] = set()
+def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[Any]:
+    """Yield a type and all types inside it, once each; ``hints`` gives the fields of a class."""
+    seen: dict[int, Any] = {}
     waiting = [kind]
     while waiting:
         part = bare(waiting.pop())
-        if part is float:
-            return True
         if id(part) in seen or isinstance(part, str):
             continue
-        seen.add(id(part))
+        seen[id(part)] = part
+        yield part
         waiting += typing.get_args(part)
         custom = custom_of(part)
         if custom is not None:
             waiting.append(custom.stored)
         elif isinstance(part, type) and part not in ATOMS:
-            waiting += hints_of(part).values()
+            waiting += hints(part).values()
         elif isinstance(typing.get_origin(part), type):
             waiting.append(typing.get_origin(part))
-    return False
+
+
+def _all_or_nothing(owner: Any) -> Mapping[str, Any]:
+    try:
+        return typing.get_type_hints(owner)
+    except (NameError, TypeError, AttributeError, SyntaxError):
+        return {}
+
+
+EACH_ALONE: Final = Hints(lambda owner: resolve(owner).hints)
+"""An annotation that cannot be resolved is `Any`, and the others keep their types."""
+
+ALL_OR_NOTHING: Final = Hints(_all_or_nothing)
+"""One annotation that cannot be resolved makes all `Any`. Runs of release 0.3 were recorded that way."""
+
+hints_of: Final = EACH_ALONE.of
+result_type: Final = EACH_ALONE.result_type
+flow_result: Final = EACH_ALONE.flow_result
+takes_float: Final = EACH_ALONE.takes_float
+mentions_float: Final = EACH_ALONE.mentions_float
 
 
 def bare(kind: Any) -> Any:

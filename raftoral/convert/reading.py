@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from raftoral.codec import pack, unpack
+from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import AS_STORED, BARE, custom_of, is_text
 from raftoral.convert.hints import bare, has_fields, hints_of, type_text
 from raftoral.convert.writing import to_plain
@@ -103,7 +104,7 @@ def read_as(kind: Any, value: object) -> Any:
         inner = error.__cause__
         place = "".join(f"[{step}]" if step.isdecimal() else f".{step}" for step in steps)
         raise Misfit(found[1], place + (inner.place if isinstance(inner, Misfit) else "")) from None
-    except TypeError as refused:
+    except (TypeError, NameError) as refused:
         return _read_parts(kind, value, refused)
 
 
@@ -150,8 +151,8 @@ def _with(value: Any, steps: Sequence[str], new: object) -> Any:
     return {**value, steps[0]: _with(value[steps[0]], steps[1:], new)}
 
 
-def _read_parts(kind: Any, value: Any, refused: TypeError) -> Any:
-    """Read a type part by part that msgspec refuses, because a union of classes is in it."""
+def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
+    """Read a type part by part that msgspec refuses: a union of classes or an unresolved name is in it."""
     kind = bare(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if outer in (typing.Union, types.UnionType):
@@ -178,7 +179,7 @@ def _read_parts(kind: Any, value: Any, refused: TypeError) -> Any:
         known = {name: item for name, item in value.items() if name in hints}
         fields = {name: _read_in(hints[name], item, f".{name}") for name, item in known.items()}
         try:
-            inspect.signature(outer).bind(**fields)
+            signature_of(outer).bind(**fields)
         except TypeError as error:
             raise Misfit(str(error)) from None
         return kind(**fields)
@@ -274,7 +275,7 @@ def _check_held(whole: Any, part: Any, place: str = "") -> None:
 @functools.cache
 def _options(kind: Any) -> tuple[str, ...]:
     """Return which options of ``model_validate`` this release of pydantic has."""
-    names = inspect.signature(kind.model_validate).parameters
+    names = signature_of(kind.model_validate).parameters
     return tuple(name for name in ("strict", "extra", "by_alias", "by_name") if name in names)
 
 

@@ -6,6 +6,7 @@ object that the application passed, or it is not run by this node.
 
 from __future__ import annotations
 
+import logging
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,9 @@ from weakref import WeakKeyDictionary
 from raftoral.errors import DefinitionRefused, UsageError
 from raftoral.registry.definition import python_definition
 from raftoral.registry.mail import Mailboxes
+from raftoral.registry.unresolved import unresolved
 from raftoral.replay.effects import Activity, Queue, Workflow, activity, workflow
+from raftoral.replay.effects.activities import as_bound
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -22,6 +25,9 @@ if TYPE_CHECKING:
     from raftoral.lint.mail import Mail
     from raftoral.lint.modules import Project
     from raftoral.registry.interceptors import Interceptor
+    from raftoral.replay.effects.activities import Invocation
+
+log = logging.getLogger("raftoral.registry")
 
 _sound: WeakKeyDictionary[Workflow[Any, Any], Mail] = WeakKeyDictionary()
 """What the workflows take that passed the lint: one is registered more than once in tests."""
@@ -72,6 +78,16 @@ class Registry:
             self.add_activity(each)
         for queue in queues:
             self.add_queue(queue)
+        self._looked_at: set[object] = set()
+        self.warn_of_unresolved_types()
+
+    def warn_of_unresolved_types(self) -> None:
+        """Log each annotation that is needed and cannot be resolved, once. A node does this when it starts."""
+        for one in (*self.workflows.values(), *self.activities.values()):
+            if one not in self._looked_at:
+                self._looked_at.add(one)
+                for warning in unresolved(one):
+                    log.warning("%s", warning)
 
     def add_queue(self, queue: Queue) -> None:
         """Add a queue; the same again changes nothing."""
@@ -119,13 +135,26 @@ class Registry:
 
     def add_activity(self, one: Activity[Any, Any]) -> None:
         """Add an activity made by `raftoral.activity`."""
+        one = as_bound(one)
         if not isinstance(one, Activity):
             raise UsageError(f'{one!r} is not an activity: decorate it with @activity("name")')
-        if one.name in self.activities:
+        known = self.activities.get(one.name)
+        # `@registry.activity` on a method has added it without an object.
+        if known is not None and known.function is not getattr(one.function, "__func__", None):
             raise UsageError(f"activity {one.name} is registered twice")
+        one.check_process()
         self.activities[one.name] = one
         if one.place is not None and one.place.declared is not None:
             self.add_queue(one.place.declared)
+
+    def implementation(self, call: Invocation) -> tuple[Callable[..., Any] | None, bool]:
+        """Return the function that carries out a call, None if there is none; and whether it needs a process."""
+        if call.function is not None and not call.unbound:
+            return call.function, call.process
+        one = self.activities.get(call.activity)
+        if one is None or one.needs_object(call.args):
+            return None, False
+        return one.function, one.process
 
     def activity(
         self, name: str, *, process: bool = False, queue: Queue | str | None = None

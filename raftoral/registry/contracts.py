@@ -17,7 +17,7 @@ from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.convert import has_fields, hints_of, is_text, result_type, type_text
+from raftoral.convert import has_fields, hints_of, is_text, result_type, signature_of, type_text
 from raftoral.lang import ast, boundary
 from raftoral.lang.diagnostics import Diagnostic, Diagnostics
 from raftoral.lang.parse import parse
@@ -111,7 +111,7 @@ def _places(source: Source, imported: Mapping[str, Source]) -> dict[str, Span]:
 # ------------------------------------------------------------------ what goes in
 def _parameters(name: str, params: list[Any], function: Any) -> Iterator[Breach]:
     try:
-        taken = list(inspect.signature(function).parameters.values())
+        taken = list(signature_of(function).parameters.values())
     except (TypeError, ValueError):
         return
     places = [p for p in taken if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]

@@ -7,10 +7,12 @@ from pathlib import Path
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import from_plain, hints_of, mentions_float, relaxed, to_plain
+from raftoral.convert import from_plain, relaxed, to_plain
+from raftoral.convert.hints import EACH_ALONE, Hints
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
 from raftoral.registry.guard import guarded
 from raftoral.replay.failures import failure_of
+from raftoral.replay.rules import rules_of
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Mapping, Sequence
@@ -29,10 +31,11 @@ class PythonBody:
     generator: Generator[Effect[Any], Any, Any]
     workflow: Workflow[Any, Any]
     floats: bool = False
+    hints: Hints = EACH_ALONE
 
     def new_input(self, given: object) -> Value:
         """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
-        return python_input(self.workflow, given)
+        return python_input(self.workflow, given, self.hints)
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
         """Return what is wrong, with the innermost line of the user's own code."""
@@ -72,19 +75,19 @@ class PythonBody:
 
 def start_python(workflow: Workflow[Any, Any], started: RunStarted) -> PythonBody:
     """Return the started generator of one run; its code runs guarded, see `registry.guard`."""
-    generator = guarded(workflow.function)(**python_arguments(workflow, started.input))
-    return PythonBody(
-        generator, workflow, mentions_float(hints_of(workflow.function).get("return", None))
-    )
+    hints = rules_of(started.rules).hints
+    generator = guarded(workflow.function)(**python_arguments(workflow, started.input, hints))
+    floats = hints.mentions_float(hints.of(workflow.function).get("return", None))
+    return PythonBody(generator, workflow, floats, hints)
 
 
-def python_input(workflow: Workflow[Any, Any], given: object) -> Value:
+def python_input(workflow: Workflow[Any, Any], given: object, hints: Hints = EACH_ALONE) -> Value:
     """Return a run's input as it is stored, checked against the types the workflow declares."""
     named = _bind(workflow, given)
-    hints = hints_of(workflow.function)
+    kinds = hints.of(workflow.function)
     plain: dict[str, Any] = {}
     for name, value in named.items():
-        kind, at = hints.get(name, Any), f"input.{name}"
+        kind, at = kinds.get(name, Any), f"input.{name}"
         plain[name] = to_plain(relaxed(to_plain(value), kind, at))  # type: ignore[arg-type]
         from_plain(plain[name], kind, at)
     return plain
@@ -107,12 +110,14 @@ def _bind(workflow: Workflow[Any, Any], given: object) -> Mapping[str, object]:
     return bound.arguments
 
 
-def python_arguments(workflow: Workflow[Any, Any], stored: Value) -> dict[str, Any]:
+def python_arguments(
+    workflow: Workflow[Any, Any], stored: Value, hints: Hints = EACH_ALONE
+) -> dict[str, Any]:
     """Return the keyword arguments of a run, by the types that the workflow declares."""
     if not isinstance(stored, dict):
         raise UsageError(f"the input of {workflow.name} is no map")
-    hints = hints_of(workflow.function)
-    return {name: from_plain(value, hints.get(name, Any)) for name, value in stored.items()}
+    kinds = hints.of(workflow.function)
+    return {name: from_plain(value, kinds.get(name, Any)) for name, value in stored.items()}
 
 
 def as_input(args: Sequence[object], kwargs: Mapping[str, object]) -> object:

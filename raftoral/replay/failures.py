@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import pack
 from raftoral.convert import to_plain
+from raftoral.convert.annotations import written
 from raftoral.errors import Cancelled, CorruptionError, WorkflowFailed
 from raftoral.replay.frames import entry_package, own_frames
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
@@ -119,6 +119,12 @@ def judged(error: BaseException) -> Failure:
     return cast("Failure", failure)
 
 
+def class_name(kind: type) -> str:
+    """Return the name of an exception class with its module, the same in a node and its worker processes."""
+    module = kind.__module__
+    return f"{'__main__' if module.startswith('__') else module}.{kind.__name__}"
+
+
 def _fields(error: BaseException) -> dict[str, Any]:
     if isinstance(error, WorkflowFailed):
         return dict(error.details)
@@ -132,7 +138,7 @@ def _declared(kind: type) -> list[str]:
     return [
         name
         for base in reversed(kind.__mro__)
-        for name, hint in inspect.get_annotations(base).items()
+        for name, hint in written(base).items()
         if "ClassVar" not in str(hint) and not name.startswith("_")
     ]
 

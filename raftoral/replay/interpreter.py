@@ -22,7 +22,7 @@ from functools import partial
 from inspect import getgeneratorstate, isgenerator
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from raftoral.convert import flow_result, from_plain, result_type
+from raftoral.convert import from_plain
 from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
 from raftoral.replay.advancing import Advancing, Begin, Body, Observer
@@ -306,7 +306,10 @@ class Replay(Advancing):
             # Perhaps no branch waits for it yet, or any more.
             callers, kind = self._callers.pop(path, {}), wait.kind
         else:
-            callers, kind = {self._owners[path]: None}, flow_result(wait.effect.target)
+            callers, kind = (
+                {self._owners[path]: None},
+                self.rules.hints.flow_result(wait.effect.target),
+            )
         for branch in callers:
             if branch.blocked is not wait:
                 continue
@@ -442,7 +445,9 @@ class Replay(Advancing):
             return
         function = wait.effect.call.function
         try:
-            value = from_plain(event.value, Any if function is None else result_type(function))
+            value = from_plain(
+                event.value, Any if function is None else self.rules.hints.result_type(function)
+            )
         except Exception as error:
             self._throw(branch, error)
             return

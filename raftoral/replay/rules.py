@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from raftoral.convert.hints import ALL_OR_NOTHING, EACH_ALONE, Hints
+
 
 @dataclass(frozen=True, slots=True)
 class Rules:
@@ -17,6 +19,10 @@ class Rules:
 
     number: int
     format: int
+    hints: Hints = EACH_ALONE
+    """How the annotations of workflows, activities and classes are read."""
+    explains_failures: bool = True
+    """Whether failures record their classes and traceback, and `.rwf` checks the fields of a caught error."""
     parks_on_bug: bool = True
     """An undeclared exception parks the run; else it is a failure like any other."""
     compensates_in_doubt: bool = True
@@ -27,7 +33,7 @@ class Rules:
 
 CURRENT: Final = Rules(number=1, format=3)
 
-EARLIER: Final = Rules(number=0, format=1)
+EARLIER: Final = Rules(number=0, format=1, hints=ALL_OR_NOTHING, explains_failures=False)
 """The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from there is finished."""
 
 LEGACY: Final = replace(

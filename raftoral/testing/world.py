@@ -448,10 +448,7 @@ class World:
 
     def _call(self, wait: ComputeWait, context: ActivityContext) -> Any:
         call = wait.effect.call
-        function = call.function
-        if function is None and call.activity in self.registry.activities:
-            function = self.registry.activities[call.activity].function
-        function = self.choose(call.activity, function)
+        function = self.choose(call.activity, self.registry.implementation(call)[0])
         args, kwargs = deepcopy((call.args, dict(call.kwargs)))
         variables = copy_context()
         variables.run(attempt_context.set, context)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
 from raftoral.errors import UsageError
 from raftoral.replay.effects.activities import Invocation, RetryPolicy, invocation_of
@@ -14,6 +14,7 @@ from raftoral.replay.effects.queues import PRIORITY, place_in
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from raftoral.replay.effects.activities import ErrorFilter
     from raftoral.replay.effects.queues import Place, Queue
 
 P = ParamSpec("P")
@@ -103,10 +104,13 @@ class Compute(Effect[T]):
         longest: Span = "1m",
         factor_percent: int = 200,
         jitter_percent: int = 0,
-        only: tuple[str, ...] = (),
-        never: tuple[str, ...] = (),
+        only: ErrorFilter = (),
+        never: ErrorFilter = (),
     ) -> Compute[T]:
-        """Return this effect with up to ``attempts`` attempts; see `RetryPolicy`."""
+        """Return this effect with up to ``attempts`` attempts; see `RetryPolicy`.
+
+        ``only`` and ``never`` take an exception class, its name, or several of these.
+        """
         if attempts < 1:
             raise UsageError(f"an activity is attempted at least once, not {attempts} times")
         if not 0 <= jitter_percent <= 100 or factor_percent < 100:
@@ -119,8 +123,8 @@ class Compute(Effect[T]):
             as_span(longest),
             factor_percent,
             jitter_percent,
-            tuple(only),
-            tuple(never),
+            cast("Any", only),
+            cast("Any", never),
         )
         return self.with_policy(policy)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
 
+from raftoral.convert import signature_of
 from raftoral.errors import UsageError
 from raftoral.replay.effects.base import Flow, Span, check_key, positive
 from raftoral.values import millis_of
@@ -59,7 +60,7 @@ class Workflow(Generic[P, R]):
         self.retention_ms = _kept_ms(retention, "retention")
         self.id_retention_ms = _kept_ms(id_retention, "id_retention")
         self.mail = {"signal": signals, "update": updates}
-        self.signature = inspect.signature(function)
+        self.signature = signature_of(function)
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
         self.__wrapped__ = function

@@ -230,14 +230,12 @@ class Attempts:
 
     def _begin(self, attempt: Attempt, parts: Parts) -> None:
         call = attempt.effect.call
-        function, process = call.function, call.process
+        function, process = self._registry.implementation(call)
         if function is None:
-            activity = self._registry.activities.get(call.activity)
-            if activity is None:
-                raise WorkflowFailed(
-                    "UnknownActivity", f"this node has no activity {call.activity!r}"
-                )
-            function, process = activity.function, activity.process
+            message = f"this node has no activity {call.activity!r}"
+            if call.unbound or call.activity in self._registry.activities:
+                message += "; register the method of an object: Registry(activities=[shop.price])"
+            raise WorkflowFailed("UnknownActivity", message)
         if process:
             self._in_process(attempt, function)
             return

@@ -21,7 +21,7 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import pack, unpack, unpack_record
-from raftoral.convert import from_plain, hints_of
+from raftoral.convert import from_plain, hints_of, signature_of
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.ids import Epoch, RunId
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
@@ -183,7 +183,7 @@ def _typed(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments as the types that the function declares for them."""
-    bound = inspect.signature(function).bind(*args, **kwargs)
+    bound = signature_of(function).bind(*args, **kwargs)
     hints = hints_of(function)
     for name, value in bound.arguments.items():
         kind = hints.get(name, Any)

@@ -1,0 +1,126 @@
+"""Reads annotations one by one, however they are written: as objects, as text, or deferred (Python 3.14)."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import importlib
+import inspect
+import sys
+import typing
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from types import ModuleType
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+    def written(owner: Any) -> dict[str, Any]:
+        """Return the annotations of a function or class itself, without needing their names to exist."""
+        return get_annotations(owner, format=Format.FORWARDREF)
+
+    def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
+        """Return `inspect.signature` without evaluating annotations."""
+        return inspect.signature(function, annotation_format=Format.STRING, **options)
+
+else:
+
+    def written(owner: Any) -> dict[str, Any]:
+        """Return the annotations of a function or class itself, without needing their names to exist."""
+        return inspect.get_annotations(owner)
+
+    def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
+        """Return `inspect.signature` without evaluating annotations."""
+        return inspect.signature(function, **options)
+
+
+class Resolved(NamedTuple):
+    """The types of a function or class by name; those in ``missing`` are `Any`, for the reason given there."""
+
+    hints: dict[str, Any]
+    missing: dict[str, str]
+
+
+def resolve(owner: Any) -> Resolved:
+    """Return the annotations of a function, or of a class and its bases, as types."""
+    with suppress(Exception):
+        return Resolved(typing.get_type_hints(owner), {})
+    found = Resolved({}, {})
+    for each in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
+        try:
+            annotations = written(each)
+        except TypeError:  # a callable object
+            continue
+        for name, annotation in annotations.items():
+            found.missing.pop(name, None)
+            try:
+                found.hints[name] = _evaluated(annotation, each)
+            except Exception as error:
+                found.hints[name], found.missing[name] = _unresolved(annotation), str(error)
+    return found
+
+
+def _unresolved(annotation: object) -> Any:
+    """Return what stands for an annotation that cannot be resolved; a class variable is still no field."""
+    return typing.ClassVar[Any] if "ClassVar" in str(annotation) else Any
+
+
+def _evaluated(annotation: object, owner: Any) -> Any:
+    module = sys.modules.get(getattr(owner, "__module__", ""))
+    names = getattr(owner, "__globals__", None) or (vars(module) if module else {})
+    local = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
+    holder: Any = SimpleNamespace(__annotations__={"it": annotation})
+    if isinstance(owner, type):
+        nested = {name: each for name, each in vars(owner).items() if isinstance(each, type)}
+        local = {owner.__name__: owner, **nested, **local}
+        local = {name: each for name, each in local.items() if name not in names}
+        holder = type("Holder", (), vars(holder))
+    while True:
+        try:
+            return typing.get_type_hints(holder, names, local)["it"]
+        except NameError as error:
+            hidden = {} if module is None else _hidden_imports(module)
+            if error.name in local or error.name not in hidden:
+                raise
+            local[error.name] = _imported(*hidden[error.name])
+
+
+@functools.cache
+def _hidden_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
+    """Return what a module imports from Python and Raftoral under ``TYPE_CHECKING``: module and attribute by name.
+
+    Others are left alone: importing them might run anything, or work on one node only.
+    """
+    try:
+        tree = ast.parse(inspect.getsource(module))
+    except (OSError, TypeError, SyntaxError):
+        return {}
+    return {
+        name: (origin, attribute)
+        for block in tree.body
+        if isinstance(block, ast.If) and ast.unparse(block.test).endswith("TYPE_CHECKING")
+        for statement in block.body
+        for name, origin, attribute in _imports(statement)
+        if (top := origin.partition(".")[0]) == "raftoral" or top in sys.stdlib_module_names
+    }
+
+
+def _imports(statement: ast.stmt) -> Iterator[tuple[str, str, str]]:
+    if isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
+        for alias in statement.names:
+            yield alias.asname or alias.name, statement.module, alias.name
+    elif isinstance(statement, ast.Import):
+        for alias in statement.names:
+            origin = alias.name if alias.asname else alias.name.partition(".")[0]
+            yield alias.asname or origin, origin, ""
+
+
+def _imported(origin: str, attribute: str) -> Any:
+    module = importlib.import_module(origin)
+    if not attribute:
+        return module
+    return getattr(module, attribute, None) or importlib.import_module(f"{origin}.{attribute}")

@@ -1,0 +1,49 @@
+"""Finds the annotations that a node needs and cannot resolve, such as a class imported under ``TYPE_CHECKING``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.convert import has_fields
+from raftoral.convert.annotations import resolve
+from raftoral.convert.hints import parts_of
+from raftoral.replay.effects import Activity
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.replay.effects import Workflow
+
+
+def unresolved(one: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[str]:
+    """Yield a warning for each annotation whose values would come back as plain data.
+
+    An activity is handed its arguments as they are, unless it runs in another process.
+    """
+    noun = "activity" if isinstance(one, Activity) else "workflow"
+    hints, missing = resolve(one.function)
+    needed = ["return"] if isinstance(one, Activity) and not one.process else [*hints]
+    places = {
+        "its result" if name == "return" else f"parameter `{name}`": missing[name]
+        for name in needed
+        if name in missing
+    }
+
+    def fields(kind: type) -> dict[str, Any]:
+        if hasattr(kind, "model_fields") or not (has_fields(kind) or hasattr(kind, "_fields")):
+            return {}  # Pydantic resolves its own.
+        inner, lost = resolve(kind)
+        for name, why in lost.items():
+            if inner[name] is Any:
+                places[f"field `{kind.__name__}.{name}`"] = why
+        return inner
+
+    for name in needed:
+        for _ in parts_of(hints.get(name, Any), fields):
+            pass
+    for place, why in places.items():
+        yield (
+            f"{noun} {one.name}: the type of {place} cannot be resolved ({why}), so its values are not "
+            "checked and come back as plain data. Define or import the name at the top level of the "
+            "module, outside `if TYPE_CHECKING:`"
+        )

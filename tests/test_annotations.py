@@ -1,0 +1,104 @@
+"""Annotations that cannot be resolved where they stand: each costs its own type only, and is reported."""
+
+import importlib
+import logging
+import sys
+from typing import Any
+
+import pytest
+
+from raftoral import InvalidInput, Registry
+from raftoral.convert import hints_of
+from raftoral.convert.hints import ALL_OR_NOTHING
+from raftoral.testing import run
+
+APP = """
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+from raftoral import Compute, activity, workflow
+
+if TYPE_CHECKING:
+    import datetime as dt
+    import billing
+    from collections.abc import Sequence
+    from billing import Invoice, Pool
+    from raftoral import Flow
+
+@activity("find")
+def find(items: Sequence[str], pool: Pool | None = None) -> Order:
+    return Order(items[0])
+
+@activity("bill")
+def bill() -> list[billing.Invoice]:
+    return []
+
+@activity("decline")
+def decline() -> None:
+    raise Declined
+
+@workflow("order", version=1)
+def order(given: Order, invoice: Invoice | None = None) -> Flow[Order]:
+    found = yield from Compute("find", find, [given.item])
+    return Order(found.item + "!")
+
+@workflow("declined", version=1)
+def declined() -> Flow[None]:
+    yield from Compute("decline", decline)
+
+@dataclass
+class Order:
+    item: str
+    due: dt.date | None = None
+    parent: Order | None = None
+    invoice: Invoice | None = None
+    pool: ClassVar[Pool]
+
+class Declined(Exception):
+    code: int = 51
+    invoice: Invoice
+"""
+
+
+@pytest.fixture(params=["text", "deferred"])
+def app(request, tmp_path, monkeypatch):
+    """The application with ``from __future__ import annotations``, or on Python 3.14 without."""
+    if request.param == "deferred" and sys.version_info < (3, 14):
+        pytest.skip("annotations are deferred from Python 3.14 on")
+    first = "from __future__ import annotations" if request.param == "text" else ""
+    (tmp_path / "hidden_types.py").write_text(first + APP)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("hidden_types")
+    del sys.modules["hidden_types"]
+
+
+def test_the_other_annotations_keep_their_types(app):
+    """Input, activity result and run result are objects, and a wrong input is refused."""
+    assert run(app.order, app.Order("lamp"), real=True).result == app.Order("lamp!")
+    with pytest.raises(InvalidInput, match="given"):
+        run(app.order, 42, real=True)
+    assert hints_of(app.order.function)["invoice"] is Any
+    assert str(hints_of(app.Order)["due"]).count("datetime.date") == 1
+    assert ALL_OR_NOTHING.of(app.order.function) == {}
+
+
+def test_an_error_keeps_its_fields(app):
+    """Their names are read without their types."""
+    with pytest.raises(Exception, match="Declined") as failed:
+        run(app.declined, real=True).result  # noqa: B018
+    assert failed.value.details == {"code": 51}
+
+
+def test_each_type_that_is_needed_and_missing_is_named_once(app, caplog):
+    """An activity's parameters and class variables are not needed."""
+    with caplog.at_level(logging.WARNING, "raftoral.registry"):
+        registry = Registry(workflows=[app.order], activities=[app.find, app.bill])
+        registry.warn_of_unresolved_types()
+    assert [message.partition(", so")[0] for message in caplog.messages] == [
+        f"{who}: the type of {place} cannot be resolved (name {name!r} is not defined)"
+        for who, place, name in [
+            ("workflow order", "parameter `invoice`", "Invoice"),
+            ("workflow order", "field `Order.invoice`", "Invoice"),
+            ("activity find", "field `Order.invoice`", "Invoice"),
+            ("activity bill", "its result", "billing"),
+        ]
+    ]
