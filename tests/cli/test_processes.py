@@ -196,9 +196,9 @@ def test_dev_follows_the_files_of_its_application(tmp_path: Path) -> None:
             text.write_text(WORD.replace("one", "two"))
             assert any("word version 1 has new code" in line for line in said)
             assert client.run("word") == "two"
-            file.write_text(EDITED.replace("ReceiveSignal,", "Receive,"))
+            file.write_text(EDITED.replace("ReceiveSignal,", "Recieve,"))
             assert node.process.stdout.readline() == "app.py changed: the node starts again\n"
-            assert any("cannot import name 'Receive'" in line for line in said)
+            assert any("cannot import name 'Recieve'" in line for line in said)
             file.write_text(EDITED.replace("one", "two"))
             assert "node 1 serves" in node.process.stdout.readline()
             client.signal("r", "go")
