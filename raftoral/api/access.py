@@ -6,21 +6,21 @@ import logging
 import ssl
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
-
-from starlette.responses import Response
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from raftoral import errors
-from raftoral.api import bodies
+from raftoral.runtime.operations import responses
 from raftoral.runtime.redaction import redact, redact_error, restate
 from raftoral.security.names import node_of
 from raftoral.security.tls import serial_of
 from raftoral.security.tokens import SCOPES, digest_of, without_tokens
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from starlette.requests import Request
 
-    from raftoral.runtime.node import Node
+    from raftoral.runtime.node import Served
 
 T = TypeVar("T")
 
@@ -60,19 +60,35 @@ class Caller(NamedTuple):
                 self.require("values")
 
     def sees(self, answer: T) -> T:
-        """Return a result as this caller may see it. A `Response` is a file or page that its scopes cover."""
-        return answer if "values" in self.scopes or isinstance(answer, Response) else redact(answer)
+        """Return a result as this caller may see it."""
+        return answer if "values" in self.scopes else redact(answer)
 
     def hears(self, error: Exception) -> Exception:
         """Return an error as this caller may see it: some messages quote the values of a run."""
         return error if "values" in self.scopes else redact_error(error)
 
 
-async def caller_of(node: Node, request: Request) -> Caller:
-    """Return who sent a request: by its token, else by its certificate, else by its connection."""
-    peer: Peer = request.scope.get("state", {}).get(PEER) or Peer()
-    kind, _, token = request.headers.get("authorization", "").partition(" ")
-    if kind.lower() == "bearer" or (token := cookie(request)):
+def peer_of(request: Request) -> Peer:
+    """Return what the connection of a request says of its client."""
+    return cast("Peer", request.scope.get("state", {}).get(PEER) or Peer())
+
+
+def bearer(headers: Mapping[str, str]) -> str | None:
+    """Return the token in the headers of a request, if there is one."""
+    kind, _, token = headers.get("authorization", "").partition(" ")
+    return token if kind.lower() == "bearer" else None
+
+
+async def caller_of(node: Served, request: Request) -> Caller:
+    """Return who sent a request by HTTP."""
+    token, (trusted, certificate) = bearer(request.headers), peer_of(request)
+    peer = Peer(trusted or request.app.state.trusted, certificate)
+    return await caller_by(node, (cookie(request) or None) if token is None else token, peer)
+
+
+async def caller_by(node: Served, token: str | None, peer: Peer) -> Caller:
+    """Return a caller: by its token, else by its certificate, else by its connection."""
+    if token is not None:
         found = await node.check_token(digest_of(token.strip()))
         return Caller(
             f"token {found.id}{found.name and f' ({found.name})'}",
@@ -82,8 +98,8 @@ async def caller_of(node: Node, request: Request) -> Caller:
     if peer.certificate:
         await node.check_certificate(serial_of(peer.certificate))
         return _certified(peer.certificate)
-    if trusted := peer.trusted or request.app.state.trusted:
-        return Caller(trusted, SCOPES)
+    if peer.trusted:
+        return Caller(peer.trusted, SCOPES)
     raise errors.Unauthenticated(
         "this needs a token: `Authorization: Bearer TOKEN`, or RAFTORAL_TOKEN for commands and clients. Make one with "
         "`raftoral tokens create --scope all --node DATA_FOLDER` on the node's machine, or start it with `--trust user`"
@@ -120,16 +136,13 @@ def _certified(certificate: dict[str, Any]) -> Caller:
     return Caller(f"certificate {serial_of(certificate)} ({name})", scopes, name)
 
 
-def note(caller: Caller, request: Request, outcome: object) -> None:
+def note(caller: Caller, what: str, where: str, outcome: str) -> None:
     """Write the audit line of a request that changes something, or tries to. It has no payload."""
-    about = getattr(request.state, "about", "")
-    path = without_tokens(request.scope["path"]).replace("\x01", "%2F")
-    what = f"{request.method} {path}{about and f' ({about})'}"
-    where = request.client.host if request.client else "this machine"
+    what = without_tokens(what)
     fields = {"who": caller.name, "what": what[:500], "source": where, "outcome": outcome}
     audit.info("%s from %s: %r: %s", caller.name, where, what[:500], outcome, extra=fields)
 
 
-@restate.register(bodies.HistoryEvent)
-def _event(event: bodies.HistoryEvent) -> bodies.HistoryEvent:
+@restate.register(responses.HistoryEvent)
+def _event(event: responses.HistoryEvent) -> responses.HistoryEvent:
     return replace(event, text=f"{event.kind} {event.fields.get('path', '')}".strip())

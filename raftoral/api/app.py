@@ -1,52 +1,48 @@
 """The ASGI application over one node: paths in, views out. It may be mounted into another one.
 
-Owns the table of routes, which is also what the OpenAPI page is made of. Keeps no state.
+Turns each operation into a route, and a request into what `raftoral.api.serving` takes. Keeps no state.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from raftoral.api import access, bodies, cluster, console, runs, schedules, tokens
-from raftoral.api.endpoints import Endpoint, Segments, check_query, optional_number
+from raftoral.api import access, bodies, console, serving
+from raftoral.api.endpoints import ENDPOINTS, Segments, named, quoted
 from raftoral.api.failures import answer_for, refusal
 from raftoral.api.guard import Guard
-from raftoral.api.streams import Message, streamed
+from raftoral.api.streams import stopping, streamed, wait_seconds
 from raftoral.codec import MEDIA_TYPE, pack_message
 from raftoral.convert import to_json, to_plain
-from raftoral.errors import NodeStopped, RaftoralError
-from raftoral.registry.interceptors import incoming
-from raftoral.runtime.views import RunView
+from raftoral.errors import NodeStopped, RaftoralError, Unavailable
+from raftoral.runtime.operations import OPERATIONS, base, responses
 from raftoral.security.tokens import without_tokens
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from starlette.requests import Request
     from starlette.types import Lifespan
 
-    from raftoral.runtime.node import Node
+    from raftoral.runtime.node import Served
 
-ENDPOINTS: Final[tuple[Endpoint, ...]] = (
-    *runs.ENDPOINTS,
-    *schedules.ENDPOINTS,
-    *cluster.ENDPOINTS,
-    *tokens.ENDPOINTS,
-)
+__all__ = ["ENDPOINTS", "application"]
 
 
 def application(
-    node: Node,
+    node: Served,
     bound_to: str | None = "127.0.0.1",
     *,
     mounted: bool = False,
@@ -61,10 +57,13 @@ def application(
     those of `Node`. Set its ``state.stopping``
     before the server stops, so that streams end; one that is ``mounted`` ends them by itself.
     """
-    described = Endpoint("GET", "/openapi.json", "read", "", _openapi, dict)
+    plain = {"/livez": _live, "/readyz": _ready, "/healthz": _ready, "/openapi.json": _openapi}
+    table: list[tuple[str, str, Any]]
+    table = [(kind.spec.method, kind.spec.path, partial(_operation, kind)) for kind in OPERATIONS]
+    table += [("GET", path, handler) for path, handler in plain.items()]
     routes = [
-        Route(e.path, partial(_answer, node, e), methods=[e.method])
-        for e in (*ENDPOINTS, described)
+        Route(path, partial(_respond, node, handler), methods=[method])
+        for method, path, handler in table
     ]
     routes += console.routes(node)
     allowed = ["authorization", "content-type", "last-event-id"]
@@ -86,91 +85,52 @@ def application(
     return app
 
 
-async def perform(node: Node, endpoint: Endpoint, request: Request) -> object:
-    """Return what a handler answers, if the caller may ask and as it may see it. Every protocol comes through here."""
-    if not endpoint.scopes:
-        return await cast("Awaitable[object]", endpoint.handler(node, request))
-    # A stranger gets no audit line: it changes nothing, and must not be able to fill the log.
-    caller = request.state.caller = await access.caller_of(node, request)
-    outcome = ""
+def _doing(request: Request) -> str:
+    return without_tokens(f"{request.method} {request.url.path}")
+
+
+async def _operation(kind: type[base.Call], node: Served, request: Request) -> Response:
+    async def read() -> base.Request:
+        body = await bodies.read_body(request) if request.method in ("POST", "PUT") else {}
+        segments = [named(request, each.wire) for each in kind.spec.at("path")]
+        return base.Request(segments, dict(request.query_params), body, dict(request.headers))
+
+    incoming = serving.Incoming(
+        partial(access.caller_of, node, request),
+        read,
+        request.headers,
+        quoted(request),
+        request.client.host if request.client else "this machine",
+        wait_seconds(request),
+        is_worker=bool(access.peer_of(request).trusted),
+    )
+    response, exact = await serving.serve(node, kind, incoming), bodies.is_exact(request, "accept")
+    if kind.spec.response is bytes:
+        return StreamingResponse(response, media_type="application/octet-stream")
+    if isinstance(response, AsyncIterator):
+        wait_ms = request.query_params.get("wait_ms")
+        seconds = int(wait_ms) / 1000 if wait_ms else None
+        return await streamed(response, _doing(request), stopping(request), seconds, exact=exact)
+    if isinstance(response, str) and not exact:
+        return Response(response, media_type="text/plain; version=0.0.4")
+    return _encoded(request, {"text": response} if isinstance(response, str) else response)
+
+
+def _encoded(request: Request, body: object, status: int = 200) -> Response:
+    if bodies.is_exact(request, "accept"):
+        return Response(pack_message(to_plain(body), sys.maxsize), status, media_type=MEDIA_TYPE)
+    return Response(to_json(body), status, media_type="application/json")
+
+
+async def _respond(
+    node: Served, handler: Callable[[Served, Request], Awaitable[Response]], request: Request
+) -> Response:
+    doing = _doing(request)
     try:
-        caller.require(endpoint.scopes)
-        check_query(endpoint, request)
-        if endpoint.body is not None:
-            # A thief could hold a request open until its token is revoked, and send the body then.
-            await bodies.receive(request)
-            await access.caller_of(node, request)
-        incoming.set(
-            {
-                name: request.headers[name]
-                for name in ("traceparent", "tracestate")
-                if name in request.headers
-            }
-        )
-        answered = endpoint.handler(node, request)
-        if isinstance(answered, AsyncIterator):
-            return _allowed(node, request, answered)
-        answer, outcome = await answered, "ok"
-        if isinstance(answer, RunView | bodies.UpdateResult):
-            await access.caller_of(node, request)  # It may have waited for long.
-        elif isinstance(answer, bodies.Definitions):
-            request.state.about = ", ".join(
-                f"{each.name}@{each.version}" for each in answer.definitions
-            )
-        return caller.sees(answer)
-    except RaftoralError as error:
-        outcome = outcome or error.code
-        raise caller.hears(error) from None
-    finally:
-        if endpoint.method != "GET":
-            access.note(caller, request, outcome or "unknown")
-
-
-async def _allowed(
-    node: Node, request: Request, messages: AsyncIterator[Message]
-) -> AsyncIterator[Message]:
-    """Yield a stream as its caller may see it, and only as long as the token is valid."""
-    coming = asyncio.ensure_future(anext(messages, None))
-    try:
-        while True:
-            await asyncio.wait({coming}, timeout=5)  # A silent stream costs work too.
-            caller = await access.caller_of(node, request)
-            if coming.done():
-                if isinstance(error := coming.exception(), RaftoralError):
-                    raise caller.hears(error) from None
-                if (message := coming.result()) is None:
-                    return
-                yield message._replace(body=caller.sees(message.body))
-                coming = asyncio.ensure_future(anext(messages, None))
-    finally:
-        coming.cancel()
-
-
-async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
-    doing = without_tokens(f"{endpoint.method} {request.url.path}")
-    try:
-        answer = await perform(node, endpoint, request)
-        if isinstance(answer, AsyncIterator):
-            wait_ms = optional_number(request, "wait_ms")
-            seconds = None if wait_ms is None else wait_ms / 1000
-            stopping = runs.stopping(request)
-            return await streamed(
-                answer,
-                doing,
-                stopping,
-                seconds,
-                exact=bodies.is_exact(request, "accept"),
-            )
-        if isinstance(answer, Response):
-            return answer
-        status = 503 if isinstance(answer, bodies.Health) and not answer.ok else 200
-        if bodies.is_exact(request, "accept"):
-            data = pack_message(to_plain(answer), sys.maxsize)
-            return Response(data, status, media_type=MEDIA_TYPE)
-        return Response(to_json(answer), status, media_type="application/json")
+        return await handler(node, request)
     except asyncio.CancelledError:
         # The server stops and waits no longer for this request; the client may ask another node.
-        if (stopping := request.app.state.stopping) is None or not stopping.is_set():
+        if (stops := request.app.state.stopping) is None or not stops.is_set():
             raise
         return answer_for(NodeStopped("this node stops; ask again, or ask another node"), doing)
     except ClientDisconnect:
@@ -179,9 +139,23 @@ async def _answer(node: Node, endpoint: Endpoint, request: Request) -> Response:
         return answer_for(error, doing, exact=bodies.is_exact(request, "accept"))
 
 
-async def _openapi(node: Node, _request: Request) -> Response:
+async def _live(_node: Served, request: Request) -> Response:
+    return _encoded(request, responses.Accepted())
+
+
+async def _ready(node: Served, request: Request) -> Response:
+    try:
+        view = await node.status()
+        health = responses.Health(not view.waiting, view.node, view.waiting)
+    except Unavailable as error:
+        health = responses.Health(False, 0, str(error))
+    return _encoded(request, health, 200 if health.ok else 503)
+
+
+async def _openapi(node: Served, request: Request) -> Response:
     from raftoral.api.openapi import document
 
+    (await access.caller_of(node, request)).require("read")
     try:
         workflows = await node.schemas()
     except RaftoralError:

@@ -9,7 +9,6 @@ import asyncio
 import re
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
@@ -19,13 +18,14 @@ from weakref import WeakSet
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from raftoral.api import access, bodies, runs
+from raftoral.api import access, bodies
 from raftoral.api.endpoints import named
 from raftoral.api.failures import answer_for, problem_of, status_of
 from raftoral.api.guard import host_of
-from raftoral.api.streams import Message, streamed
+from raftoral.api.streams import Message, stopping, streamed
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
 from raftoral.runtime.history.rhx import write_rhx
+from raftoral.runtime.operations import arguments
 from raftoral.security.tokens import digest_of
 from raftoral.transport.addresses import is_loopback
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-    from raftoral.runtime.node import Node
+    from raftoral.runtime.node import Served
 
 HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -57,14 +57,7 @@ READ_S: Final = 90.0
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
-@dataclass(frozen=True, slots=True)
-class SignIn:
-    """The token to keep in a cookie; none signs out."""
-
-    token: str = ""
-
-
-def routes(node: Node) -> list[Route]:
+def routes(node: Served) -> list[Route]:
     """Return the paths of the console."""
     console = Console(node)
     return [
@@ -79,7 +72,7 @@ def routes(node: Node) -> list[Route]:
 class Console:
     """The pages of one node. Pages that are open share what they read, so many readers cost little more than one."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Served) -> None:
         self._node = node
         self._answers: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
         self._streams: WeakSet[Any] = WeakSet()
@@ -101,7 +94,7 @@ class Console:
             if sum(each.ag_frame is not None for each in self._streams) >= STREAMS_MAX:
                 return Response(status_code=204)  # The page asks every ten seconds instead.
             self._streams.add(changes := self._changes(name, request))
-            return await streamed(changes, f"page {name}", runs.stopping(request), None)
+            return await streamed(changes, f"page {name}", stopping(request), None)
         except Exception as error:
             status = status_of(error) if isinstance(error, RaftoralError) else 500
             names = _around(request, live=False) | {
@@ -196,9 +189,10 @@ class Console:
         return Response(data, 200, HEADERS, "application/octet-stream")
 
     async def sign_in(self, request: Request) -> Response:
-        """Keep a valid token in a cookie that scripts cannot read."""
+        """Keep a valid token in a cookie that scripts cannot read; none signs out."""
         try:
-            if token := (await bodies.read_body(request, SignIn)).token.strip():
+            given = (await bodies.read_body(request)).get("token", "")
+            if token := arguments.checked("token", arguments.text, given).strip():
                 await self._node.check_token(digest_of(token))
         except RaftoralError as error:
             return answer_for(error, "sign in")

@@ -10,20 +10,22 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import functools
 import os
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from raftoral.api.roles import Startup, startup
 from raftoral.api.workers import SharedNode
 from raftoral.errors import NodeStopped, UsageError
-from raftoral.runtime.blocking import BlockingCalls, blocking
+from raftoral.runtime import node as member
+from raftoral.runtime.blocking import BlockingCalls, blocking, with_arguments
 from raftoral.runtime.execution.threads import loop_in_thread
 from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine
+    from collections.abc import AsyncIterator, Callable, Coroutine
     from types import TracebackType
     from typing import Self
 
@@ -32,12 +34,15 @@ if TYPE_CHECKING:
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.blocking import BlockingRun
+    from raftoral.runtime.config import NodeConfig
 
+P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for users
+class Node(SharedNode):  # noqa: D101
+    __doc__ = member.Node.__doc__
     grpc_address = ""
     _serving: AsyncExitStack | None = None
 
@@ -47,7 +52,9 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
         if self.config.grpc:
             from raftoral.api import grpc
 
-            self.grpc_address = await self._serving.enter_async_context(grpc.serve(self._here))
+            self.grpc_address = await self._serving.enter_async_context(
+                grpc.serve(member.Local(self))
+            )
         if not self.config.http:
             return ""
         from raftoral.api.connections import Https
@@ -64,7 +71,14 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
         sock = listener_at(self.config.http, insecure=config.insecure or config.https)
         host, _, _ = self.config.http.rpartition(":")
         self.url = await self._serving.enter_async_context(
-            serve(self._here, host, sock=sock, trust=trust, origins=config.origins, https=https)
+            serve(
+                member.Local(self),
+                host,
+                sock=sock,
+                trust=trust,
+                origins=config.origins,
+                https=https,
+            )
         )
         return "" if self.url.startswith(UNIX) else f"{host}:{self.url.rpartition(':')[2]}"
 
@@ -90,18 +104,27 @@ class Node(SharedNode):  # noqa: D101 - the documentation of a base class is for
             yield
 
 
+def _like(
+    model: Callable[Concatenate[Any, P], None],
+) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+    """Give a method that forwards its arguments the signature of ``model``, for `help` and type checkers."""
+    return functools.wraps(model, assigned=())
+
+
 class BlockingNode(BlockingCalls):
     """A member of a cluster: ``with BlockingNode(registry, data="./data") as node: ...``.
 
-    For applications without an event loop, such as Flask and Django; the arguments are those of `Node`.
+    For applications without an event loop, such as Flask and Django.
     Owns a loop in a thread of its own, where async activities run and the HTTP API is served. Its methods
     may be called from any thread but that one. If the interpreter ends before `stop`, the node stops then.
     """
 
+    __doc__ = with_arguments(__doc__, Node)
     node: Node
 
-    def __init__(self, registry: Registry | None = None, **options: Any) -> None:
-        self.node = Node(registry, **options)
+    @_like(Node.__init__)
+    def __init__(self, *args: Any, **options: Any) -> None:
+        self.node = Node(*args, **options)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
@@ -197,6 +220,26 @@ class BlockingNode(BlockingCalls):
 
         return self._wait(number())
 
+    @property
+    def url(self) -> str:
+        """Where the HTTP API is, for `raftoral --node` and clients; empty if there is none."""
+        return self.node.url
+
+    @property
+    def grpc_address(self) -> str:
+        """Where gRPC is served; empty if it is not."""
+        return self.node.grpc_address
+
+    @property
+    def registry(self) -> Registry:
+        """The application's workflows and activities."""
+        return self.node.registry
+
+    @property
+    def config(self) -> NodeConfig:
+        """The settings of the node."""
+        return self.node.config
+
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
         if (self._deferred and threading.current_thread() is not self._thread) or self._is_forked():
             try:
@@ -215,6 +258,7 @@ class BlockingNode(BlockingCalls):
             raise UsageError("an async activity must not block its loop: use a `Node` there")
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
+    schemas = blocking(Node.schemas)
     leave = blocking(Node.leave)
     check_certificate = blocking(Node.check_certificate)
     failed = blocking(Node.failed)

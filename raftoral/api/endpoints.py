@@ -1,4 +1,4 @@
-"""What an endpoint is, and how its request is read: paths, queries, flags.
+"""The endpoints as OpenAPI, gRPC and the manual describe them, derived from the operations; and their paths.
 
 A slash inside one segment of a path (``%2F``) belongs to a name, for example to the id of a child
 run; `Segments` keeps it apart from those between segments, and `named` gives it back.
@@ -6,51 +6,97 @@ run; `Segments` keeps it apart from those between segments, and `named` gives it
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+import inspect
+import re
+from dataclasses import dataclass, field, make_dataclass
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
-from raftoral.api.streams import Message
-from raftoral.errors import InvalidInput
+from raftoral.runtime.operations import OPERATIONS, responses
+from raftoral.runtime.operations.base import REQUIRED, Stream
 
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from raftoral.runtime.node import Node
-
-Handler: TypeAlias = Callable[["Node", "Request"], Awaitable[object] | AsyncIterator[Message]]
+    from raftoral.runtime.operations.base import Call, Field
 
 _SLASH: Final = "\x01"
 """Stands for a slash that belongs to a name; no name may hold it."""
 
+_bodies: dict[str, type] = {}
+
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One path and method: its handler, and what goes in and out (for the OpenAPI page).
+    """One path and method. ``name`` is what OpenAPI and gRPC call it.
 
-    A caller needs all ``scopes``; without any, the path is open. A ``stream`` has one ``answer`` after the other.
+    A caller needs all ``scopes``; without any, the path is open and has no ``operation``.
     """
 
+    name: str
     method: str
     path: str
     scopes: str
     summary: str
-    handler: Handler
     answer: type
-    body: type | None = None
-    query: tuple[tuple[str, type], ...] = ()
-    stream: bool = False
+    operation: type[Call] | None = None
+    description: str = ""
 
     @property
-    def name(self) -> str:
-        """What OpenAPI and gRPC call it."""
-        if not self.path.startswith("/v1/"):
-            return self.path.strip("/")
-        noun = {"schedules": "_schedule", "callbacks": "_callback"}.get(self.path.split("/")[2], "")
-        return self.handler.__name__.strip("_") + noun + "s" * self.path.endswith("/schedules")
+    def stream(self) -> bool:
+        """Whether the response is a sequence of events, each an ``answer``."""
+        return issubclass(self.operation or object, Stream) and self.answer is not bytes
+
+    @property
+    def query(self) -> list[tuple[str, type]]:
+        """The names and types of the query's parameters. A flag is 0 or 1."""
+        fields = self.operation.spec.at("query") if self.operation else []
+        return [(each.wire, str if each.kind.wire is str else int) for each in fields]
+
+    @property
+    def body(self) -> type | None:
+        """A dataclass with the schema of the request's body. Operations may share one by its name."""
+        if self.operation is None or self.method not in ("POST", "PUT"):
+            return None
+        spec = self.operation.spec
+        fields = [*map(_described, spec.at("body"))]
+        name = spec.body if fields else "EmptyRequest"
+        if name not in _bodies:
+            _bodies[name] = make_dataclass(name, fields, kw_only=True)
+            _bodies[name].__doc__ = f"The body of a request; see the operation `{self.name}`."
+        return _bodies[name]
+
+
+def _described(each: Field) -> tuple[Any, ...]:
+    kind, default = each.kind.wire, each.default
+    if default is REQUIRED:
+        return each.wire, kind
+    if default is None:
+        return each.wire, kind if kind is Any else kind | None, None
+    if isinstance(default, dict | list):
+        return each.wire, kind, field(default_factory=type(default))
+    return each.wire, kind, default if type(default) is str else each.kind.write(default)
+
+
+def _endpoint(kind: type[Call]) -> Endpoint:
+    spec, name = kind.spec, re.sub(r"(?<=.)([A-Z])", r"_\1", kind.__name__).lower()
+    summary, _, more = inspect.cleandoc(kind.__doc__ or "").partition("\n\n")
+    description = more.replace("\n", " ")
+    return Endpoint(
+        name, spec.method, spec.path, spec.scopes, summary, spec.response, kind, description
+    )
+
+
+_LIVE: Final = "Check whether the process runs, also while it waits."
+_READY: Final = "Check whether this node can serve requests."
+
+ENDPOINTS: Final = (
+    *map(_endpoint, OPERATIONS),
+    Endpoint("livez", "GET", "/livez", "", _LIVE, responses.Accepted),
+    Endpoint("readyz", "GET", "/readyz", "", _READY, responses.Health),
+    Endpoint("healthz", "GET", "/healthz", "", _READY, responses.Health),
+)
 
 
 class Segments:
@@ -74,57 +120,6 @@ def named(request: Request, name: str = "id") -> str:
     return str(request.path_params[name]).replace(_SLASH, "/")
 
 
-def check_query(endpoint: Endpoint, request: Request) -> None:
-    """Refuse a parameter of the query that the path does not know: it would change nothing."""
-    known = [name for name, _ in endpoint.query]
-    for name in request.query_params:
-        if name not in known:
-            there = f"the known ones are: {', '.join(known)}" if known else "this path has none"
-            raise InvalidInput(f"unknown query parameter {name!r:.60}; {there}")
-
-
-def flag(request: Request, name: str) -> bool:
-    """Return a yes or no of the query; it is no if it is not there."""
-    return request.query_params.get(name, "0") not in ("", "0", "false")
-
-
-def number(request: Request, name: str, default: int) -> int:
-    """Return a whole number of the query."""
-    return _number(name, request.query_params.get(name, ""), default)
-
-
-def optional_number(request: Request, name: str) -> int | None:
-    """Return a whole number of the query, None if it is not there."""
-    text = request.query_params.get(name, "")
-    return _number(name, text, 0) if text else None
-
-
-def _number(name: str, text: str, default: int) -> int:
-    return whole(name, text) if text else default
-
-
-def whole(name: str, text: str) -> int:
-    """Return a whole number that stands in a path or a query."""
-    if not (text.isascii() and text.isdecimal()) or len(text) > 9:
-        raise InvalidInput(f"{name} must be a whole number of at most 9 digits, not {text!r:.40}")
-    return int(text)
-
-
-def moment(name: str, text: str | None) -> datetime | None:
-    """Return an instant such as ``2026-11-25T09:00:00Z``, None for none."""
-    if not text:
-        return None
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        at = None
-    if at is None or at.tzinfo is None:
-        raise InvalidInput(f"{name} must be a time such as 2026-11-25T09:00:00Z, not {text!r:.40}")
-    return at
-
-
-def choice(name: str, text: str | None, known: tuple[str, ...]) -> Any:
-    """Return ``text`` if it is one of the known words, or None."""
-    if text is not None and text not in known:
-        raise InvalidInput(f"unknown {name} {text!r:.40}; the known ones are: {', '.join(known)}")
-    return text
+def quoted(request: Request) -> str:
+    """Return the path for a log, with the slashes inside names encoded."""
+    return str(request.scope["path"]).replace(_SLASH, "%2F")

@@ -1,6 +1,6 @@
 """The operations of the HTTP API by gRPC, with reflection and health checks. The extra ``grpc``.
 
-A call becomes a request for the handler of its endpoint, so scopes, hidden values and the audit log are the same.
+A call goes through `raftoral.api.serving` as a request by HTTP does, so scopes, hidden values and the audit log are the same.
 """
 
 from __future__ import annotations
@@ -8,18 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote, urlencode
+from urllib.parse import unquote
 
-from starlette.requests import Request
-
-from raftoral.api.app import perform
+from raftoral.api import access, serving
 from raftoral.api.failures import problem_of, status_of
 from raftoral.api.guard import BODY_BYTES_MAX
-from raftoral.codec import MEDIA_TYPE, pack
 from raftoral.errors import RaftoralError, Unavailable, UsageError
+from raftoral.runtime.operations.base import Request
 from raftoral.security.tls import Watched
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import connections_max
@@ -35,7 +33,7 @@ except ImportError:
 
 if TYPE_CHECKING:
     from raftoral.api.endpoints import Endpoint
-    from raftoral.runtime.node import Node
+    from raftoral.runtime.node import Served
     from raftoral.security.tls import TlsFiles
 
 _CODES: Final = {
@@ -47,7 +45,7 @@ _HEADERS: Final = ("authorization", "traceparent", "tracestate")
 
 
 @asynccontextmanager
-async def serve(node: Node) -> AsyncIterator[str]:
+async def serve(node: Served) -> AsyncIterator[str]:
     """Serve at the address of the node's setting ``grpc`` while the context is open; the value is ``HOST:PORT``."""
     config, files = node.config, node.config.https_files
     if not (files or config.insecure or is_loopback(split_address(config.grpc)[0])):
@@ -101,13 +99,10 @@ def _credentials(files: TlsFiles) -> Any:
 
 
 class _Method:
-    def __init__(self, node: Node, name: str, endpoint: Endpoint) -> None:
+    def __init__(self, node: Served, name: str, endpoint: Endpoint) -> None:
         self._node, self._name, self._endpoint = node, name, endpoint
         self._asked, self._answer = proto.classes_of(name)
-        trusted = "any caller" if node.config.trust == "all" else ""
-        self._app = SimpleNamespace(
-            state=SimpleNamespace(trusted=trusted, stopping=asyncio.Event())
-        )
+        self._peer = access.Peer("any caller" if node.config.trust == "all" else "")
 
     def handler(self) -> Any:
         if self._endpoint.stream or self._endpoint.answer is bytes:
@@ -124,9 +119,11 @@ class _Method:
 
     async def _many(self, asked: Any, context: Any) -> AsyncIterator[Any]:
         try:
-            answer: Any = await perform(self._node, self._endpoint, self._request(asked, context))
+            kind = self._endpoint.operation
+            assert kind is not None, "only operations are methods"
+            answer = await serving.serve(self._node, kind, self._incoming(asked, context))
             if self._endpoint.answer is bytes:
-                async for part in answer.body_iterator:
+                async for part in answer:
                     yield self._answer(data=part)
             elif isinstance(answer, AsyncIterator):
                 async for message in answer:
@@ -144,39 +141,28 @@ class _Method:
                 (("raftoral-code", problem["code"]),),
             )
 
-    def _request(self, asked: Any, context: Any) -> Request:
+    def _incoming(self, asked: Any, context: Any) -> serving.Incoming:
         endpoint, given = self._endpoint, proto.given_in(asked)
         parts = {name: given.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
-        query = {name: given.pop(name) for name, _ in endpoint.query if name in given}
-        headers = [
-            (key.encode(), value.encode())
-            for key, value in context.invocation_metadata()
-            if key in _HEADERS
-        ]
+        query = {name: str(given.pop(name)) for name, _ in endpoint.query if name in given}
+        headers = {key: value for key, value in context.invocation_metadata() if key in _HEADERS}
 
-        async def receive() -> dict[str, Any]:
-            return {
-                "type": "http.request",
-                "body": pack(proto.parsed(given), floats=True, bytes_max=BODY_BYTES_MAX),
-            }
+        async def read() -> Request:
+            return Request([*parts.values()], query, proto.parsed(given), {})
 
-        scope = {
-            "type": "http",
-            "app": self._app,
-            "method": endpoint.method,
-            "path": endpoint.path.format(**parts),
-            "path_params": parts,
-            "query_string": urlencode(query).encode(),
-            "headers": [*headers, (b"content-type", MEDIA_TYPE.encode())],
-            "client": (f"{unquote(context.peer())} by gRPC", 0),
-        }
-        return Request(scope, receive)
+        return serving.Incoming(
+            partial(access.caller_by, self._node, access.bearer(headers), self._peer),
+            read,
+            headers,
+            endpoint.path.format(**parts),
+            f"{unquote(context.peer())} by gRPC",
+        )
 
 
 class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
     """Says what `/readyz` says. Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Served) -> None:
         self._node = node
 
     async def Check(self, asked: Any, context: Any) -> Any:  # noqa: N802 - the protocol's name

@@ -6,9 +6,8 @@ import re
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.api import bodies
 from raftoral.convert import json_schema
-from raftoral.runtime.views import RunView
+from raftoral.runtime.operations import responses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -22,15 +21,16 @@ _SCHEMAS: Final = "#/components/schemas/"
 def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -> dict[str, Any]:
     """Return the OpenAPI 3.1 description of ``endpoints``, with what each workflow takes and gives."""
     kinds = list({kind for e in endpoints for kind in (e.body, e.answer) if kind is not None})
-    kinds.append(bodies.ErrorResponse)
+    kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
     by_kind = dict(zip(kinds, schemas, strict=True))
     for workflow in workflows:
         # Generators name a class by its title, and two workflows may each have an `Order`.
         components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
     taken = {_identifier(name) for name in components}
-    for kind, cases in _cases(workflows).items():
-        if cases and kind in by_kind:
+    named = {kind.__name__: kind for kind in kinds}
+    for title, cases in _cases(workflows).items():
+        if cases and (kind := named.get(title)):
             general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
             variants = []
             for case, fields in cases:
@@ -75,7 +75,7 @@ def _named(workflow: Schemas) -> dict[str, Any]:
     return {"name": {"type": "string", "const": workflow.name}}
 
 
-def _cases(workflows: Sequence[Schemas]) -> dict[type, list[tuple[str, dict[str, Any]]]]:
+def _cases(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
     """Return what a body holds for each workflow, signal and update: a name, and schemas of fields."""
     starts = [(w.name, _named(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
@@ -84,11 +84,11 @@ def _cases(workflows: Sequence[Schemas]) -> dict[type, list[tuple[str, dict[str,
         for w in workflows
     ]
     return {
-        bodies.StartRequest: starts,
-        bodies.PutScheduleRequest: starts,
-        RunView: results,
-        bodies.SignalRequest: _mail((w.name, w.signals) for w in workflows),
-        bodies.UpdateRequest: _mail((w.name, w.updates) for w in workflows),
+        "StartRequest": starts,
+        "PutScheduleRequest": starts,
+        "RunView": results,
+        "SignalRequest": _mail((w.name, w.signals) for w in workflows),
+        "UpdateRequest": _mail((w.name, w.updates) for w in workflows),
     }
 
 
@@ -110,9 +110,11 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
         "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
         "responses": {
             "200": _answer(endpoint, schemas[endpoint.answer]),
-            "default": _content("What went wrong.", schemas[bodies.ErrorResponse]),
+            "default": _content("What went wrong.", schemas[responses.ErrorResponse]),
         },
     }
+    if endpoint.description:
+        operation["description"] = endpoint.description
     if endpoint.body is not None:
         operation["requestBody"] = {
             "required": True,

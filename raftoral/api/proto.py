@@ -1,6 +1,6 @@
 """The gRPC service as it follows from the table of endpoints, and its messages from and to JSON.
 
-A method is named for its handler. Its request has the parts of the path, the query and the body as fields. A value of
+A method is named for its operation. Its request has the parts of the path, the query and the body as fields. A value of
 the application (input, payload, result) is a string with JSON, since protobuf's own `Value` would round numbers.
 Fields are numbered in their order, so new ones go last; a test compares the numbers with `docs/raftoral.proto`.
 """
@@ -14,7 +14,7 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from raftoral.api.app import ENDPOINTS
+from raftoral.api.endpoints import ENDPOINTS
 from raftoral.convert import from_json, json_schema, to_json
 
 if TYPE_CHECKING:

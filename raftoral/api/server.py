@@ -32,7 +32,7 @@ from raftoral.transport.unix import UNIX, WAITING_MAX
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
 
-    from raftoral.runtime.node import Node
+    from raftoral.runtime.node import Served
 
 IDLE_SECONDS: Final = 75
 """Longer than clients (httpx: 5) and load balancers (60) keep a connection, so that no request meets its closing."""
@@ -103,7 +103,7 @@ def _cannot_bind(host: str, port: int, error: OSError) -> UsageError | Unavailab
 
 @contextlib.asynccontextmanager
 async def serve(
-    node: Node,
+    node: Served,
     host: str = "127.0.0.1",
     port: int = 7480,
     *,

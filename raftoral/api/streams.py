@@ -26,11 +26,22 @@ from raftoral.errors import NodeStopped
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from starlette.requests import Request
+
 ALIVE_SECONDS: Final = 15.0
 """How long a stream says nothing at most."""
 
 SOON_SECONDS: Final = 1.0
 """How long the first event is waited for until the answer begins without it."""
+
+WAIT_SECONDS_MAX: Final = 60.0
+"""The longest that one request waits for a run; clients poll again."""
+
+MOUNTED_SECONDS: Final = 5.0
+"""The same, and the longest stream, in an application that has its own server.
+
+That cannot say that it stops, and waits for its requests then.
+"""
 
 # Without the second, nginx holds events back until its buffer is full.
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
@@ -53,6 +64,20 @@ class Message(NamedTuple):
             if exact
             else to_json(self.body),
         )
+
+
+def wait_seconds(request: Request) -> float:
+    """Return how long a request may wait for a run."""
+    return WAIT_SECONDS_MAX if request.app.state.stopping else MOUNTED_SECONDS
+
+
+def stopping(request: Request) -> asyncio.Event:
+    """Return the event that ends a stream: the server stops, or `MOUNTED_SECONDS` are over."""
+    event: asyncio.Event | None = request.app.state.stopping
+    if event is None:
+        event = asyncio.Event()
+        asyncio.get_running_loop().call_later(MOUNTED_SECONDS, event.set)
+    return event
 
 
 async def streamed(

@@ -13,24 +13,29 @@ import logging
 import os
 import time
 from typing import TYPE_CHECKING, Final, TypeVar, cast
+from weakref import WeakKeyDictionary
 
-from raftoral.errors import RaftoralError, Unavailable, UsageError
+from raftoral.errors import DefinitionRefused, RaftoralError, Unavailable, UsageError
+from raftoral.registry import catalog
+from raftoral.registry.definition import python_definition
+from raftoral.registry.interceptors import INTERCEPTED
 from raftoral.registry.loader import Loader
 from raftoral.registry.schemas import schemas_of
 from raftoral.runtime import node
+from raftoral.runtime.operations import cluster, definitions, runs
 from raftoral.storage.folder import Claim, FolderInUse, last_command
 from raftoral.storage.rocks import can_open
 from raftoral.transport import unix
 from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
     from pathlib import Path
     from typing import Any
 
+    from raftoral.registry.app import Registry
     from raftoral.registry.schemas import Schemas
     from raftoral.replay.effects import Workflow
-    from raftoral.runtime.engine import Engine
+    from raftoral.runtime.operations.base import Operation, Transport
     from raftoral.runtime.views import DefinitionView
 
 T = TypeVar("T")
@@ -51,7 +56,7 @@ SERVER_WAIT_S: Final = 1.0
 class LocalServer:
     """Serves other processes of this user. What that takes is loaded when the first one comes."""
 
-    def __init__(self, served: node.Node, path: Path) -> None:
+    def __init__(self, served: node.Served, path: Path) -> None:
         """Listen at ``path``, on the running loop; the errors are those of `unix.listener`."""
         self._node = served
         self._path = path
@@ -82,18 +87,24 @@ class LocalServer:
 
 
 class Holder:
-    """The process that is the node, as another process sees it; used on one loop."""
+    """The process that is the node, as another process sees it: the transport of a worker. Used on one loop."""
 
-    def __init__(self, path: Path) -> None:
-        """``path`` is that of its socket."""
+    def __init__(self, path: Path, registry: Registry) -> None:
+        """``path`` is that of its socket, ``registry`` that of this process."""
         from raftoral.client.connection import Connection
-        from raftoral.client.remote import RemoteEngine
+        from raftoral.client.transport import HttpTransport
         from raftoral.client.wire import AsyncWire, address_of
 
         self.url = f"{UNIX}{path}"
         at = [address_of(self.url)]
         self._http = Connection(at, AsyncWire(at), ANSWER_S, patience=0.0)
-        self.engine = cast("Engine", RemoteEngine(self._http))
+        self._remote = HttpTransport(
+            self._http, {INTERCEPTED: "1"} if registry.interceptors else {}
+        )
+        self._registry = registry
+        self._equivalent: WeakKeyDictionary[Workflow[Any, Any], str] = WeakKeyDictionary()
+        """The deployed hash of each workflow that was found to be the same code."""
+        self.stream = self._remote.stream
         self.node = 0
         """The number of the node."""
         self.waiting = "it does not answer yet"
@@ -102,7 +113,7 @@ class Holder:
     async def is_ready(self) -> bool:
         """Return whether it can serve requests. From then on, calls are repeated until it has a successor."""
         try:
-            view = await self.engine.view()
+            view = await self.call(cluster.Status())
         except Unavailable as error:
             self.waiting = str(error)
             return False
@@ -110,6 +121,36 @@ class Holder:
         if not view.waiting:
             self._http.patience = PATIENCE_S
         return not view.waiting
+
+    async def call(self, op: Operation[T]) -> T:
+        """Return the result. A start is refused if this process has other code than is deployed, as on a node."""
+        if not isinstance(op, runs.Start) or (own := op.code or self._own(op)) is None:
+            return await self._remote.call(op)
+        meaning = self._equivalent.get(own) or python_definition(own).meaning_hash
+        try:
+            sent = op.replace(code_hash=f"{own.version}:{meaning}")
+            return cast("T", await self._remote.call(sent))
+        except DefinitionRefused:
+            # Hashes may differ where the code does not; and by name, another node may have the code.
+            why = await self.conflict(own)
+            if why and (op.code or len(await self.call(cluster.Nodes())) == 1):
+                raise DefinitionRefused(why) from None
+        return cast("T", await self._remote.call(op))
+
+    def _own(self, op: runs.Start) -> Workflow[Any, Any] | None:
+        """Return the workflow of this process that a start by name means."""
+        own = self._registry.workflows
+        newest = max((version for name, version in own if name == op.workflow), default=0)
+        return own.get((op.workflow, op.version or newest))
+
+    async def conflict(self, workflow: Workflow[Any, Any]) -> str:
+        """Return why a workflow is not what is deployed under its version; empty if it is."""
+        known = await self.call(definitions.Definition(workflow.name, workflow.version))
+        deployed = await self.call(definitions.Definitions())
+        newest = max(each.version for each in deployed if each.name == workflow.name)
+        if not (why := catalog.difference(known, python_definition(workflow), newest)):
+            self._equivalent[workflow] = known.meaning_hash
+        return why
 
     async def close(self) -> None:
         """Close the connections."""
@@ -142,7 +183,9 @@ class SharedNode(node.Node):
             return
         begun, say_after_s, seen = time.monotonic(), SAY_AFTER_S, ""
         while (other := await self._try_to_enter()) is not None:
-            self._holder = holder = self._holder or Holder(unix.socket_of(str(self.config.data)))
+            self._holder = holder = self._holder or Holder(
+                unix.socket_of(str(self.config.data)), self.registry
+            )
             if other.note != self._note:
                 # Read twice, because the first may be what the process before has left there.
                 if other.note and other.note == seen:
@@ -174,7 +217,7 @@ class SharedNode(node.Node):
                 "`raftoral.Client` with a URL"
             )
         path, started = unix.socket_of(data), time.monotonic()
-        self._holder = holder = Holder(path)
+        self._holder = holder = Holder(path, self.registry)
         while not await holder.is_ready():
             waited = time.monotonic() - started
             if waited > SERVER_WAIT_S and not unix.is_served(path):
@@ -242,16 +285,11 @@ class SharedNode(node.Node):
         if self.config.data is not None:
             path = unix.socket_of(self.config.data)
             try:
-                self._local = LocalServer(self._here, path)
+                self._local = LocalServer(node.Local(self), path)
                 self.url = f"{UNIX}{path}"
             except UsageError as error:  # Some file systems have no sockets.
                 log.warning("other processes and commands cannot use this node: %s", error)
         return await super()._serve()
-
-    @property
-    def _here(self) -> node.Node:
-        """The node in this process, for those who ask it by a socket."""
-        return _Here(self)
 
     async def stop(self) -> None:
         """See `raftoral.runtime.node.Node.stop`. A process that asks another one is ready at once."""
@@ -310,13 +348,9 @@ class SharedNode(node.Node):
         """The process to ask, if this one is not the node."""
         return self._holder if self._asks and self._process == os.getpid() else None
 
-    async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, T]]) -> T:
-        asked = self._asked
-        return await (super()._ask(work) if asked is None else work(asked.engine))
-
-    def _each(self, work: Callable[[Engine], AsyncGenerator[T]]) -> AsyncIterator[T]:
-        asked = self._asked
-        return super()._each(work) if asked is None else work(asked.engine)
+    @property
+    def _transport(self) -> Transport:
+        return self._asked or self._local_transport
 
     async def schemas(self) -> list[Schemas]:
         """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them.
@@ -334,15 +368,10 @@ class SharedNode(node.Node):
             return await super()._deploy_python(workflow)
         for view in await self.definitions():
             if (view.name, view.version) == (workflow.name, workflow.version):
+                if why := await self._asked.conflict(workflow):
+                    raise DefinitionRefused(why)
                 return view
         raise UsageError(
             f"{workflow.name} version {workflow.version} is not in the process that runs the workflows; register "
             "it before the start, in every process"
         )
-
-
-class _Here(node.Node):
-    """The node in this process, as others ask it: one that has just taken over asks itself by its socket."""
-
-    def __init__(self, here: SharedNode) -> None:
-        self.__dict__ = here.__dict__  # The same node, without what `SharedNode` changes.

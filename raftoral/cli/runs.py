@@ -319,8 +319,7 @@ def history(
 ) -> None:
     """Show the history of a run."""
     from raftoral.cli import render
-    from raftoral.client.clients import history_json
-    from raftoral.client.remote import history_of
+    from raftoral.client.clients import history_json, history_of
 
     if follow:
         if local or export is not None or generation is not None:

@@ -6,27 +6,19 @@ The methods are those of `raftoral.runtime.facade`; this only says where they ar
 from __future__ import annotations
 
 import os
-from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftoral.client.connection import Connection, segment
-from raftoral.client.remote import RemoteEngine
+from raftoral.client.connection import Connection
+from raftoral.client.transport import HttpTransport
 from raftoral.client.wire import DEFAULT_URL, AsyncWire, BlockingWire, address_of, each, finished
 from raftoral.convert import from_plain
 from raftoral.errors import UsageError
-from raftoral.runtime.blocking import BlockingCalls
+from raftoral.runtime.blocking import BlockingCalls, with_arguments
 from raftoral.runtime.facade import Calls
-from raftoral.runtime.views import RunView
+from raftoral.runtime.operations import responses, runs
 
 if TYPE_CHECKING:
-    from collections.abc import (
-        AsyncGenerator,
-        AsyncIterator,
-        Callable,
-        Coroutine,
-        Iterator,
-        Sequence,
-    )
+    from collections.abc import Coroutine, Iterator, Sequence
     from pathlib import Path
     from types import TracebackType
     from typing import Self
@@ -35,27 +27,20 @@ if TYPE_CHECKING:
 
     from raftoral.client.wire import Address
     from raftoral.replay.effects import Workflow
-    from raftoral.runtime.engine import Engine
-    from raftoral.runtime.views import DefinitionView
+    from raftoral.runtime.views import DefinitionView, HistoryView, RunView
 
 T = TypeVar("T")
 
 
 class _Remote(Calls):
-    """The methods of a node, answered by HTTP."""
+    """The methods of a node, sent by HTTP."""
 
     def __init__(self, http: Connection) -> None:
         self.http = http
-        # It has what the facade asks for, and nothing else; a test compares the two.
-        self._engine = cast("Engine", RemoteEngine(http))
 
-    async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, T]]) -> T:
-        return await work(self._engine)
-
-    async def _each(self, work: Callable[[Engine], AsyncGenerator[T]]) -> AsyncIterator[T]:
-        async with aclosing(work(self._engine)) as items:
-            async for item in items:
-                yield item
+    @property
+    def _transport(self) -> HttpTransport:
+        return HttpTransport(self.http)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         raise UsageError(
@@ -77,6 +62,7 @@ class AsyncClient(_Remote):
     - ``timeout``: the longest time for one answer in seconds, without the time that a run takes.
     - ``patience``: for so many seconds a request is repeated while no node can serve, as during an election or
       a restart. If no node has ever answered, `Unavailable` is raised at once.
+    - ``transport``: a transport of httpx that sends the requests, for tests.
     """
 
     def __init__(
@@ -118,8 +104,10 @@ class AsyncClient(_Remote):
 class Client(BlockingCalls):
     """`AsyncClient` for applications without an event loop: ``with Client("http://...") as client: ...``.
 
-    The arguments are those of `AsyncClient`. Any thread may call the methods, which block.
+    Any thread may call the methods, which block.
     """
+
+    __doc__ = with_arguments(__doc__, AsyncClient)
 
     node: _Remote
 
@@ -171,25 +159,27 @@ def _addresses(url: str | Sequence[str]) -> list[Address]:
 # ------------------------------------------------------------------ what the command line asks beyond that
 def changes(client: Client, run_id: str, timeout: float | None) -> Iterator[RunView]:
     """Yield a run now, and at each change, until it has ended or ``timeout`` seconds are over."""
-    query = {"wait_ms": None if timeout is None else int(timeout * 1000)}
-    events = client.node.http.stream(f"/v1/runs/{segment(run_id)}/watch", query)
-    for event in each(events):
-        yield from_plain(event.body, RunView)
+    op = runs.Watch(run_id, None if timeout is None else int(timeout * 1000))
+    return each(HttpTransport(client.node.http).stream(op))
 
 
 def history_json(
     client: Client, run_id: str, *, local: bool, generation: int | None
 ) -> dict[str, Any]:
     """Return the history of a run as JSON, with each event's kind, fields and text."""
-    query = {"local": int(local) or None, "generation": generation}
-    path = f"/v1/runs/{segment(run_id)}/history"
-    return finished(client.node.http.get(path, query, exact=False))
+    op = runs.History(run_id, local, generation)
+    return finished(HttpTransport(client.node.http).body_of(op))
+
+
+def history_of(body: dict[str, Any]) -> HistoryView:
+    """Return the JSON of a history as a view, with the canonical bytes of its events."""
+    response = from_plain(body, responses.History)
+    return runs.History(response.run_id).result_of(response)
 
 
 def follow_json(client: Client, run_id: str) -> Iterator[dict[str, Any]]:
     """Yield the events of a run in the same form as they come, until the run has ended."""
-    for event in each(client.node.http.stream(f"/v1/runs/{segment(run_id)}/events", exact=False)):
-        yield event.body
+    return each(HttpTransport(client.node.http).bodies_of(runs.Follow(run_id), exact=False))
 
 
 def _token(given: str | None) -> str:

@@ -10,13 +10,12 @@ from __future__ import annotations
 import time
 from base64 import b64decode
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
-from urllib.parse import quote
 
 import httpx
 
 from raftoral.client.failures import error_of
 from raftoral.codec import MEDIA_TYPE, pack, pack_message, unpack_message
-from raftoral.convert import from_json, to_plain
+from raftoral.convert import from_json
 from raftoral.errors import (
     CorruptionError,
     InvalidInput,
@@ -27,7 +26,7 @@ from raftoral.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
     from raftoral.client.wire import Address, Wire
 
@@ -76,45 +75,29 @@ class Connection:
         await self._wire.close()
 
     # -------------------------------------------------------------- one answer
-    async def get(
-        self,
-        path: str,
-        query: dict[str, Any] | None = None,
-        *,
-        extra_s: float = 0.0,
-        exact: bool = True,
-    ) -> dict[str, Any]:
-        """Return the answer to a GET; what is None in the query is left out.
-
-        ``extra_s`` is how much longer than others it may take; without ``exact`` it is plain JSON.
-        """
-        return await self._request("GET", path, query, None, extra_s, exact=exact)
-
-    async def send(
-        self, method: str, path: str, body: object = None, *, extra_s: float = 0.0
-    ) -> dict[str, Any]:
-        """Return the answer to a request with a body (none: an empty object)."""
-        packed = pack_message(to_plain(body or {}), _BODY_BYTES_MAX)
-        return await self._request(method, path, None, packed, extra_s)
-
-    async def _request(
+    async def request(
         self,
         method: str,
         path: str,
-        query: dict[str, Any] | None,
-        body: bytes | None,
-        extra_s: float,
+        query: dict[str, Any] | None = None,
+        body: object = None,
         *,
+        extra_s: float = 0.0,
         exact: bool = True,
+        headers: Mapping[str, str] | None = None,
     ) -> dict[str, Any]:
-        """Send a request until one node answers or patience ends."""
+        """Send a request until one node answers or patience ends.
+
+        ``extra_s`` is how much longer than others it may take; without ``exact`` the response is plain JSON.
+        """
+        data = None if body is None else pack_message(body, _BODY_BYTES_MAX)
         limits = httpx.Timeout(self._timeout + extra_s)
         tries = _Tries(self.patience)
         while True:
             node = self._nodes[self._at]
             try:
                 response = await self._exchange(
-                    node, method, path, query, body, limits, exact=exact
+                    node, method, path, query, data, limits, headers, exact=exact
                 )
                 try:
                     return await self._answer_of(node, response)
@@ -131,22 +114,19 @@ class Connection:
         query: dict[str, Any] | None,
         body: bytes | None,
         limits: httpx.Timeout,
+        more: Mapping[str, str] | None = None,
         *,
-        last_id: str = "",
         exact: bool = True,
     ) -> httpx.Response:
-        headers = {"accept": MEDIA_TYPE} if exact else {}
+        headers = ({"accept": MEDIA_TYPE} if exact else {}) | dict(more or {})
         if body is not None:
             headers["content-type"] = MEDIA_TYPE
         if self._token and node.path is None:
             headers["authorization"] = f"Bearer {self._token}"
-        if last_id:
-            headers["last-event-id"] = last_id
-        known = {name: value for name, value in (query or {}).items() if value is not None}
         request = httpx.Request(
             method,
             node.base + path,
-            params=known or None,
+            params=query or None,
             headers=headers,
             content=body,
             extensions={"timeout": limits.as_dict()},
@@ -174,13 +154,13 @@ class Connection:
             failure = answer.get("error")
             # Some gateways have an `error` object too, with a numeric code or none.
             if isinstance(failure, dict) and isinstance(failure.get("code"), str):
-                error = error_of(failure)
+                raised = error_of(failure)
                 if (
-                    type(error) is not RaftoralError
+                    type(raised) is not RaftoralError
                     or response.status_code not in _GATEWAY_STATUSES
                 ):
                     self._has_answered = True
-                    raise error
+                    raise raised
         raise _foreign(node, response.status_code)
 
     async def _go_on(self, node: Address, error: Unavailable, tries: _Tries) -> None:
@@ -204,12 +184,13 @@ class Connection:
     # -------------------------------------------------------------- many answers
     async def stream(
         self, path: str, query: dict[str, Any] | None = None, *, exact: bool = True
-    ) -> AsyncGenerator[Event]:
-        """Yield the events of a stream until it ends; it goes on where it was broken off.
+    ) -> AsyncGenerator[dict[str, Any]]:
+        """Yield the bodies of a stream's events until it ends; it goes on where it was broken off.
 
         The nodes are asked again for as long as patience lasts; behind the last event that had an id.
         """
-        last_id, tries = "", _Tries(self.patience)
+        resume: dict[str, str] = {}
+        tries = _Tries(self.patience)
         limits = httpx.Timeout(self._timeout, read=_SILENCE_SECONDS)
         while True:
             node, begun, response = self._nodes[self._at], time.monotonic(), None
@@ -218,7 +199,7 @@ class Connection:
             )
             try:
                 response = await self._exchange(
-                    node, "GET", path, query, None, limits, last_id=last_id, exact=exact
+                    node, "GET", path, query, None, limits, resume, exact=exact
                 )
                 if not response.is_success:
                     await self._answer_of(node, response)
@@ -227,8 +208,9 @@ class Connection:
                         return
                     if event.name == "error":
                         raise error_of(event.body)
-                    last_id = event.id or last_id
-                    yield event
+                    if event.id:
+                        resume = {"last-event-id": event.id}
+                    yield event.body
             except httpx.TransportError:
                 pass
             except Unavailable as error:
@@ -325,15 +307,6 @@ def _foreign(node: Address, status: int) -> RaftoralError:
             f"the request is too large for the proxy at {node.url} ({said}); raise its limit"
         )
     return UsageError(f"the server at {node.url} is not a Raftoral node ({said})")
-
-
-def segment(text: str) -> str:
-    """Return ``text`` as one segment of a path; `UsageError` for what no path can name."""
-    if text in ("", ".", ".."):
-        raise UsageError(
-            f"{text!r} names nothing: neither a run or a schedule, nor what it is sent"
-        )
-    return quote(text, safe="")
 
 
 async def _lines(parts: AsyncIterator[bytes]) -> AsyncIterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftoral.client import clients
-from raftoral.client.remote import history_of
+from raftoral.client.clients import history_of
 from raftoral.client.wire import DEFAULT_URL, finished
 from raftoral.deprecated import warn
 from raftoral.errors import RaftoralError, WorkflowFailed
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         Policy,
         RunView,
         ScheduleView,
+        Status,
     )
 
 __all__ = ["DEFAULT_URL", "Client", "history_of"]
@@ -93,7 +94,7 @@ class Client:
 
     def runs(
         self,
-        status: str | None = None,
+        status: Status | None = None,
         name: str | None = None,
         limit: int = 100,
         after: str | None = None,
@@ -189,7 +190,7 @@ class Client:
 
     def healthy(self) -> bool:
         try:
-            finished(self._new.node.http.get("/healthz", exact=False))
+            finished(self._new.node.http.request("GET", "/healthz", exact=False))
         except RaftoralError:
             return False
         return True

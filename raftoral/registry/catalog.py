@@ -283,6 +283,22 @@ def conflict(reader: Reader, new: Definition) -> str:
     known = find(reader, new.name, new.version)
     if known is None or known.meaning_hash == new.meaning_hash:
         return ""
+    return difference(known, new, _newest(reader, new.name))
+
+
+def parameters_of(definition: Definition) -> tuple[str, ...]:
+    """Return the names of a workflow's parameters, in their order."""
+    if definition.kind == "python":
+        return Interface.of(definition).parameters
+    from raftoral.lang.compile import interface  # Late: clients seldom need the language.
+
+    return tuple(name for name, _ in interface(definition.ir).inputs)
+
+
+def difference(known: Definition, new: Definition, newest: int) -> str:
+    """Return `conflict` for the ``known`` code of a workflow whose last version is ``newest``."""
+    if known.meaning_hash == new.meaning_hash:
+        return ""
     other = f"another meaning ({known.meaning_hash[:12]}, this is {new.meaning_hash[:12]})"
     if known.kind == new.kind == "python":
         changed = changes(known, new)
@@ -290,7 +306,7 @@ def conflict(reader: Reader, new: Definition) -> str:
             return ""
         other = f"another {changed}"
     return (
-        f"{new} is deployed with {other}. Make this version {_newest(reader, new.name) + 1}, or restore "
+        f"{new} is deployed with {other}. Make this version {newest + 1}, or restore "
         "what was deployed; `raftoral amend` puts a correction in its place, and `Node(dev=True)` each edit"
     )
 

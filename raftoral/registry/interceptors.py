@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     import logging
@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 incoming: ContextVar[Mapping[str, str]] = ContextVar("incoming")
 """The trace headers of the request that is being answered."""
+
+INTERCEPTED: Final = "raftoral-intercepted"
+"""The header by which a worker process says that it has run the interceptors, so that the node does not again."""
 
 
 class Sending(NamedTuple):

@@ -9,20 +9,23 @@ import functools
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
-from raftoral.registry.python import as_input
-from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.runs import Run
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 
-    from raftoral.replay.effects import Queue, Workflow
-    from raftoral.runtime.views import Policy
+    from raftoral.replay.effects import Workflow
+    from raftoral.runtime.views import Policy, RunView, Steps
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
+
+
+def with_arguments(doc: str | None, twin: type) -> str | None:
+    """Return the docstring of a blocking class, followed by the list of arguments in that of its async ``twin``."""
+    return doc and doc.rstrip() + "".join((twin.__doc__ or "").partition("\n\n    - ")[1:])
 
 
 def blocking(
@@ -45,16 +48,35 @@ def iterating(
 
     @functools.wraps(method)
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        items: AsyncIterator[T] = getattr(self.node, method.__name__)(*args, **kwargs)
+        async def opened() -> AsyncIterator[T]:
+            items: AsyncIterator[T] = getattr(self.node, method.__name__)(*args, **kwargs)
+            return items
 
-        async def following() -> T:
-            return await anext(items)
+        return _each(self, self._wait(opened()))
 
-        while True:
-            try:
-                yield self._wait(following())
-            except StopAsyncIteration:
-                return
+    return call
+
+
+def _each(node: BlockingCalls, items: AsyncIterator[T]) -> Iterator[T]:
+    async def following() -> T:
+        return await anext(items)
+
+    while True:
+        try:
+            yield node._wait(following())  # noqa: SLF001  # same module
+        except StopAsyncIteration:
+            return
+
+
+def _starting(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Run[Any]]],
+) -> Callable[Concatenate[Any, P], BlockingRun[Any]]:
+    """Return a method of `Calls` that returns a `Run` as one that blocks."""
+    wait = blocking(method)
+
+    @functools.wraps(method)
+    def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> BlockingRun[Any]:
+        return BlockingRun(self, wait(self, *args, **kwargs))
 
     return call
 
@@ -104,51 +126,9 @@ class BlockingCalls(ABC):
         request: str | None = None,
         **kwargs: Any,
     ) -> BlockingRun[Any]: ...
-    def start(
-        self,
-        workflow: str | Workflow[Any, Any],
-        /,
-        *args: Any,
-        id: str | None = None,
-        version: int | None = None,
-        policy: Policy = "join",
-        request: str | None = None,
-        **kwargs: Any,
-    ) -> BlockingRun[Any]:
-        """Start a run and return its handle without waiting for the result; see `Node.start`."""
-        given = as_input(args, kwargs)
-        return self.start_run(
-            workflow, given, id=id, version=version, policy=policy, request=request
-        )
-
-    def start_run(
-        self,
-        workflow: str | Workflow[Any, Any],
-        input: Any = None,
-        *,
-        id: str | None = None,
-        version: int | None = None,
-        policy: Policy = "join",
-        request: str | None = None,
-        queue: Queue | str | None = None,
-        key: str | int = "",
-        priority: int = PRIORITY,
-    ) -> BlockingRun[Any]:
-        """Start a run, or do what ``policy`` says if the id is taken; see `Node.start_run`."""
-        run = self._wait(
-            self.node.start_run(
-                workflow,
-                input,
-                id=id,
-                version=version,
-                policy=policy,
-                request=request,
-                queue=queue,
-                key=key,
-                priority=priority,
-            )
-        )
-        return BlockingRun(self, run)
+    @functools.wraps(Calls.start)
+    def start(self, workflow: Any, /, *args: Any, **kwargs: Any) -> BlockingRun[Any]:  # noqa: D102
+        return BlockingRun(self, self._wait(Calls.start(self.node, workflow, *args, **kwargs)))
 
     @overload
     def run(
@@ -169,26 +149,12 @@ class BlockingCalls(ABC):
         timeout: float | None = None,
         **kwargs: Any,
     ) -> Any: ...
-    def run(
-        self,
-        workflow: str | Workflow[Any, Any],
-        *args: Any,
-        id: str | None = None,
-        version: int | None = None,
-        timeout: float | None = None,
-        **kwargs: Any,
-    ) -> Any:
-        """Start a run (or join it) and return its result; see `Node.run`."""
-        run = self.start_run(workflow, as_input(args, kwargs), id=id, version=version)
-        return run.result(timeout)
+    @functools.wraps(Calls.run)
+    def run(self, workflow: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: D102
+        return self._wait(self.node.run(workflow, *args, **kwargs))
 
-    def fork(
-        self, id: str, position: int, *, new_id: str | None = None, version: int | None = None
-    ) -> BlockingRun[Any]:
-        """Begin a run with the first ``position`` settled steps of another one."""
-        run = self._wait(self.node.fork(id, position, new_id=new_id, version=version))
-        return BlockingRun(self, run)
-
+    start_run = _starting(Calls.start_run)
+    fork = _starting(Calls.fork)
     amend = blocking(Calls.amend)
     deploy_all = blocking(Calls.deploy_all)
     missing = blocking(Calls.missing)
@@ -264,6 +230,14 @@ class BlockingRun(Generic[R]):
     pause = _of_run(Run[R].pause)
     resume = _of_run(Run[R].resume)
     retry = _of_run(Run[R].retry)
+
+    def watch(self) -> Iterator[RunView]:
+        """Yield the state of the run now, and after each change, until it has ended."""
+        return self._node.watch(self.id)
+
+    def follow(self) -> Iterator[Steps]:
+        """Yield the events as they are recorded, in batches, until the run has ended."""
+        return self._node.follow(self.id)
 
     def __repr__(self) -> str:
         return f"<run {self.id}>"

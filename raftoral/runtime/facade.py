@@ -1,46 +1,42 @@
-"""What an application asks of a node about runs and schedules: the methods that `Node` has.
+"""The public methods that nodes and clients share: their signatures and docstrings.
 
-Owns their signatures and the conversions at the edge: times, durations, workflows. Each is asked in
-the node's own loop and awaited in the application's.
+Each builds an operation (`raftoral.runtime.operations`), which checks the arguments, and gives it to the
+transport. Nodes, worker processes and clients differ only in that transport.
 """
 
 from __future__ import annotations
 
+import time
+import warnings
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import uuid4
 
-from raftoral.codec import pack
-from raftoral.convert import result_type, to_plain
-from raftoral.errors import UsageError
+from raftoral.convert import result_type
+from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition
 from raftoral.registry.interceptors import Interceptor, Sending, incoming, nested
 from raftoral.registry.python import as_input
-from raftoral.replay.effects import Workflow, as_span
-from raftoral.replay.effects.queues import PRIORITY, place_in
+from raftoral.replay.effects import Queue, Workflow
+from raftoral.replay.effects.queues import PRIORITY
+from raftoral.runtime import operations as ops
+from raftoral.runtime.operations.arguments import arguments_of, checked, instance_of, seconds
 from raftoral.runtime.runs import Run
-from raftoral.runtime.views import CountView, SpecView, TokenView
-from raftoral.security.tokens import checked_scopes, digest_of, new_token
-from raftoral.values import millis_of, millis_since_epoch
+from raftoral.security.tokens import digest_of, new_token
 
 if TYPE_CHECKING:
-    from collections.abc import (
-        AsyncGenerator,
-        AsyncIterator,
-        Callable,
-        Coroutine,
-        Mapping,
-        Sequence,
-    )
+    from collections.abc import AsyncIterator, Sequence
     from datetime import datetime
 
     from raftoral.registry.definition import Definition
-    from raftoral.replay.effects import Queue, Span
-    from raftoral.runtime.engine import Engine
-    from raftoral.runtime.history.histories import Steps
+    from raftoral.replay.effects import Span
+    from raftoral.runtime.operations.base import Operation, Stream, Transport
     from raftoral.runtime.views import (
         AttentionView,
         ClusterView,
+        CountView,
         DefinitionView,
         HistoryView,
         NodeView,
@@ -51,44 +47,97 @@ if TYPE_CHECKING:
         RunView,
         ScheduleView,
         Status,
+        Steps,
+        TokenView,
         WorkflowView,
     )
 
-T = TypeVar("T")
 R = TypeVar("R")
 
-CATCH_UP: Final = "7d"
-"""How late the run of a schedule may begin, if its user says nothing."""
+PARAMETERS_KEPT_S: Final = 60.0
+"""How long the parameter names of a deployed workflow are cached."""
 
 
-class Asking(ABC):
-    """An object that can call the engine of a node: a `Node`, or a client with one that asks by HTTP."""
+class Performing(ABC):
+    """An object that executes operations: a `Node` or a client."""
 
+    @property
     @abstractmethod
-    async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, T]]) -> T:
-        """Do a piece of work where the engine is."""
+    def _transport(self) -> Transport:
+        """Where operations go now."""
 
-    @abstractmethod
-    def _each(self, work: Callable[[Engine], AsyncGenerator[T]]) -> AsyncIterator[T]:
-        """Yield what a generator yields that runs where the engine is."""
+    def _interceptors(self) -> Sequence[Interceptor]:
+        return ()
+
+    def _unique(self) -> str:
+        """Return a new id; a simulator has its own."""
+        return uuid4().hex
+
+    async def _perform(self, op: Operation[R], *, intercept: bool = True) -> R:
+        op = op.with_ids(self._unique)
+        if not (intercept and (plugins := self._interceptors()) and (seen := op.intercepted())):
+            return await self._transport.call(op)
+        with nested(each.send(Sending(*seen, incoming.get({}))) for each in plugins):
+            return await self._transport.call(op)
+
+    def _stream(self, op: Stream[R]) -> AsyncIterator[R]:
+        return self._transport.stream(op)
 
 
-class RunCalls(Asking):
+class RunCalls(Performing):
     """The methods of `Node` for runs."""
 
     async def _bring(self, workflow: Workflow[Any, Any]) -> None:
         """Deploy a workflow that is to be started, where that is done without being asked for."""
 
-    def _interceptors(self) -> Sequence[Interceptor]:
-        return ()
+    async def _started(self, op: ops.runs.Start) -> Run[Any]:
+        if op.code is None:
+            return Run(self, await self._perform(op))
+        await self._bring(op.code)
+        declared = getattr(result_type(op.code.function), "__args__", ())
+        return Run(self, await self._perform(op), declared[-1] if declared else Any)
 
-    async def _send(
-        self, kind: str, run: str, name: str, work: Callable[[Engine], Coroutine[Any, Any, T]]
-    ) -> T:
-        if not (plugins := self._interceptors()):
-            return await self._ask(work)
-        with nested(each.send(Sending(kind, run, name, incoming.get({}))) for each in plugins):
-            return await self._ask(work)
+    async def _warn_of_options(
+        self, op: ops.runs.Start, args: Sequence[object], **options: object
+    ) -> None:
+        """Warn if an option has the name of a workflow parameter, which then does not get the value."""
+        if not (given := [name for name, value in options.items() if value is not None]):
+            return
+        for name in (await self._parameters(op))[len(args) :]:
+            if name in given:
+                warnings.warn(
+                    f"`{name}` is an option of this call, so the parameter `{name}` of workflow "
+                    f"{op.workflow} does not get its value. Pass the parameter by position, or use "
+                    f'start_run(workflow, {{"{name}": ...}})',
+                    stacklevel=3,
+                )
+
+    @cached_property
+    def _known_parameters(self) -> dict[tuple[str, int | None], tuple[float, Sequence[str]]]:
+        return {}
+
+    async def _parameters(self, op: ops.runs.Start) -> Sequence[str]:
+        """Return the parameter names of a workflow, as far as this caller can know them."""
+        if op.code is not None:
+            return [*op.code.signature.parameters]
+        from raftoral.registry.catalog import parameters_of  # Late: commands do without it.
+
+        cache, key, now = self._known_parameters, (op.workflow, op.version), time.monotonic()
+        expires, names = cache.get(key, (now, ()))
+        if expires <= now:
+            # Set first, so that a burst of starts reads the definition once.
+            cache[key] = now + PARAMETERS_KEPT_S, names
+            try:
+                names = parameters_of(await self._perform(ops.definitions.Definition(*key)))
+            except Forbidden:
+                pass  # A token may be allowed to start runs and not to read.
+            except BaseException as error:
+                cache.pop(key, None)
+                if isinstance(error, UnknownDefinition):
+                    return ()  # The start reports it, unless it joins a run.
+                raise
+            cache[key] = now + PARAMETERS_KEPT_S, names
+        return names
 
     # -------------------------------------------------------------- starting and ending
     @overload
@@ -128,12 +177,15 @@ class RunCalls(Asking):
         """Start a run, as `run` does, and return its handle without waiting for the result.
 
         The arguments are those of the workflow, all by position or all by name. `start_run` says what
-        the options mean, and takes the input as one value.
+        the options mean, and takes the input as one value. A keyword that names an option is always the option;
+        if the workflow has a parameter of that name, pass it by position, or there is a warning.
         """
-        given = as_input(args, kwargs)
-        return await self.start_run(
-            workflow, given, id=id, version=version, policy=policy, request=request
+        op = _start(workflow, as_input(args, kwargs), id, version, policy, request)
+        policy_given = None if policy == "join" else policy
+        await self._warn_of_options(
+            op, args, id=id, version=version, policy=policy_given, request=request
         )
+        return await self._started(op)
 
     async def start_run(
         self,
@@ -150,7 +202,8 @@ class RunCalls(Asking):
     ) -> Run[Any]:
         """Start a run and return its handle. ``input`` maps parameters to values, or lists them.
 
-        For callers that have the input as one value; the others use `start`.
+        Any other value is the only argument. This is for callers that have the input as one value; the others
+        use `start`.
 
         Without an ``id`` the run gets a new one. If a run with this id exists, ``policy`` decides:
         ``join`` returns it if workflow and input are the same, ``reject`` never does, and
@@ -165,30 +218,8 @@ class RunCalls(Asking):
         Raises `DefinitionRefused` for a new run if the version is deployed with other code than
         ``workflow`` has. A run that exists is joined anyway.
         """
-        name, version, kind = target(workflow, version)
-        code = workflow if isinstance(workflow, Workflow) else None
-        if code is not None:
-            await self._bring(code)
-        given = {} if input is None else input
-        place = None if queue is None else place_in(queue, key, priority)
-        if id is None and self._interceptors():
-            id = f"{name}-{uuid4().hex[:12]}"  # They are to know it.
-        run_id = await self._send(
-            "start",
-            id or "",
-            name,
-            lambda engine: engine.services.requests.start(
-                name,
-                given,
-                run_id=id,
-                version=version,
-                policy=policy,
-                request=request,
-                code=code,
-                place=place,
-            ),
-        )
-        return Run(self, run_id, kind)
+        op = _start(workflow, input, id, version, policy, request, queue, key, priority)
+        return await self._started(op)
 
     @overload
     async def run(
@@ -220,10 +251,13 @@ class RunCalls(Asking):
     ) -> Any:
         """Start a run (or join it, see `start_run`) and return its result: ``run(order, a, b, id="o-1")``.
 
-        Raises the errors of `Run.result`, and `InvalidInput` for arguments that do not fit.
+        Options and arguments share the keywords, as in `start`. Raises the errors of `Run.result`, and
+        `InvalidInput` for invalid arguments.
         """
-        run = await self.start_run(workflow, as_input(args, kwargs), id=id, version=version)
-        return await run.result(timeout)
+        op = _start(workflow, as_input(args, kwargs), id, version)
+        checked("timeout", seconds, timeout)
+        await self._warn_of_options(op, args, id=id, version=version, timeout=timeout)
+        return await (await self._started(op)).result(timeout)
 
     # -------------------------------------------------------------- looking
     async def show(self, id: str, *, local: bool = False) -> RunView:
@@ -232,9 +266,7 @@ class RunCalls(Asking):
         If most nodes of the run's group do not answer, a node shows its copy: ``unconfirmed`` is True then.
         Raises `UnknownRun`, or `ResultExpired` if the run was removed after its retention time.
         """
-        return await self._ask(
-            lambda engine: engine.services.lookup.show(id, local=local, or_copy=True)
-        )
+        return await self._perform(ops.runs.Show(id, local=local))
 
     async def wait(
         self, id: str, timeout: float | None = None, *, or_parked: bool = False
@@ -243,9 +275,7 @@ class RunCalls(Asking):
 
         With ``or_parked`` also return when the run is parked: its `reason` says why.
         """
-        return await self._ask(
-            lambda engine: engine.services.lookup.wait(id, timeout, or_parked=or_parked)
-        )
+        return await self._perform(ops.runs.Show(id, timeout, or_parked))
 
     async def signal(
         self, run_id: str, signal: str, payload: Any = None, *, id: str | None = None, by: str = ""
@@ -255,12 +285,7 @@ class RunCalls(Asking):
         Raises `InvalidInput` if the workflow has no signal with this name, or if ``payload`` does not
         fit the declared type, and `UnknownRun` if the run does not exist (yet).
         """
-        await self._send(
-            "signal",
-            run_id,
-            signal,
-            lambda engine: engine.services.requests.signal(run_id, signal, payload, id, by),
-        )
+        await self._perform(ops.runs.Signal(run_id, signal, payload, id, by))
 
     async def update(
         self,
@@ -277,14 +302,7 @@ class RunCalls(Asking):
         Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects it,
         `RunEnded` if the run ends before it answers, and `TimeoutError` after ``timeout`` seconds.
         """
-        return await self._send(
-            "update",
-            run_id,
-            update,
-            lambda engine: engine.services.requests.update(
-                run_id, update, payload, id, timeout, by
-            ),
-        )
+        return await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
 
     async def cancel(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
@@ -295,33 +313,33 @@ class RunCalls(Asking):
         takes effect once. A run remembers the last 64 of these ids. ``by`` is who asks: `show` lists it
         under ``actions``, for these calls and for `signal`, `update`, `skip` and `retry`.
         """
-        await self._ask(lambda engine: engine.services.requests.cancel(id, reason, request, by))
+        await self._perform(ops.runs.Cancel(id, reason, request, by))
 
     async def terminate(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
     ) -> None:
         """End a run at once: its code does not clean up, and no compensations run."""
-        await self._ask(lambda engine: engine.services.requests.terminate(id, reason, request, by))
+        await self._perform(ops.runs.Terminate(id, reason, request, by))
 
     async def skip(
         self, id: str, step: str, *, reason: str = "", request: str | None = None, by: str = ""
     ) -> None:
-        """Let a compensation be that will never succeed; the run goes on as if it were done.
+        """Skip a compensation that cannot succeed. The run continues as if it had completed.
 
         ``step`` is its path, for example ``undo/payment``; `UsageError` for any other step, and for one
         that the run does not try any more.
         """
-        await self._ask(lambda engine: engine.services.requests.skip(id, step, reason, request, by))
+        await self._perform(ops.runs.Skip(id, step, reason, request, by))
 
     async def pause(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
     ) -> None:
         """Pause a run: it starts no new steps. Running steps finish, and timers continue."""
-        await self._ask(lambda engine: engine.services.requests.pause(id, reason, request, by))
+        await self._perform(ops.runs.Pause(id, reason, request, by))
 
     async def resume(self, id: str, *, request: str | None = None, by: str = "") -> None:
         """Resume a paused run."""
-        await self._ask(lambda engine: engine.services.requests.resume(id, request, by))
+        await self._perform(ops.runs.Resume(id, request, by))
 
     async def retry(
         self, id: str, *, generation: int | None = None, new_keys: bool = False, by: str = ""
@@ -336,9 +354,7 @@ class RunCalls(Asking):
         Returns the new generation of the run. ``generation`` is the one that ended: with it you can
         repeat the call, and the run is retried once.
         """
-        return await self._ask(
-            lambda engine: engine.services.forking.retry(id, generation, new_keys, by)
-        )
+        return await self._perform(ops.runs.Retry(id, generation, new_keys, by))
 
     async def fork(
         self, id: str, position: int, *, new_id: str | None = None, version: int | None = None
@@ -347,25 +363,27 @@ class RunCalls(Asking):
 
         It continues from there, with the same version or with another one that fits these events.
         """
-        made = await self._ask(
-            lambda engine: engine.services.forking.fork(id, position, new_id, version)
-        )
-        return Run(self, made)
+        return Run(self, await self._perform(ops.runs.Fork(id, position, new_id, version)))
 
     async def complete_callback(self, token: str, value: Any = None) -> None:
         """Complete the callback with this ``token``; ``value`` is its result.
 
         You can repeat the call; a second, different result raises `CallbackOver`.
         """
-        await self._ask(lambda engine: engine.services.requests.complete_callback(token, value))
+        await self._perform(ops.runs.CompleteCallback(token, value))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
         """Let the callback with this ``token`` fail with ``error``."""
-        await self._ask(lambda engine: engine.services.requests.fail_callback(token, error))
+        from raftoral.replay.failures import failure_of  # Late: most commands do without it.
+
+        failure: Any = failure_of(
+            checked("error", instance_of(BaseException, "an exception"), error)
+        )
+        await self._perform(ops.runs.FailCallback(token, *failure[:3]))
 
     async def beat_callback(self, token: str) -> None:
         """Send a heartbeat for the callback with this ``token``: the work on it goes on."""
-        await self._ask(lambda engine: engine.services.requests.beat_callback(token))
+        await self._perform(ops.runs.BeatCallback(token))
 
     async def query(self, run_id: str, query: str, *, consistent: bool = False) -> Any:
         """Run a query of the workflow on the committed cells of a run, and return its result.
@@ -374,9 +392,7 @@ class RunCalls(Asking):
         this call. Raises `UnknownQuery`, which lists the queries, or `QueryFailed` if the query
         itself raises.
         """
-        return await self._ask(
-            lambda engine: engine.services.queries.query(run_id, query, consistent=consistent)
-        )
+        return await self._perform(ops.runs.Query(run_id, query, consistent))
 
     async def history(
         self, id: str, *, local: bool = False, generation: int | None = None
@@ -389,23 +405,21 @@ class RunCalls(Asking):
 
         Tokens of callbacks stand in it without their secrets.
         """
-        return await self._ask(
-            lambda engine: engine.services.histories.history(id, local=local, generation=generation)
-        )
+        return await self._perform(ops.runs.History(id, local, generation))
 
     def watch(self, id: str) -> AsyncIterator[RunView]:
         """Yield the state of a run now, and after each change of its status, owner or reason.
 
         Stops when the run has ended.
         """
-        return self._each(lambda engine: engine.services.lookup.watch(id))
+        return self._stream(ops.runs.Watch(id))
 
     def follow(self, id: str, *, generation: int = 0, position: int = 0) -> AsyncIterator[Steps]:
         """Yield the events of a run as they are recorded, in batches, until the run has ended.
 
         Begins at ``position`` of ``generation``, or at the start of the next one that exists.
         """
-        return self._each(lambda engine: engine.services.histories.follow(id, generation, position))
+        return self._stream(ops.runs.Follow(id, generation, position))
 
     async def count(self, *by: str, where: str = "") -> list[CountView]:
         """Return numbers of runs, the largest first: by any of ``workflow``, ``version``, and ``status`` or ``step``.
@@ -413,18 +427,18 @@ class RunCalls(Asking):
         By step it counts live runs, each at one step that it waits for. Counts are kept up to date, so this reads
         no run, unless you give a filter as for `list`. They may be slightly old.
         """
-        return await self._ask(lambda engine: engine.services.counts.count([*by], where))
+        return await self._perform(ops.runs.Count(by, where))
 
     async def attention(self) -> AttentionView:
         """Return what needs a person, one row for each cause: runs that failed, are parked or paused, or wait for a signal.
 
         An error that a workflow declares under ``raises`` is an outcome, and is not listed. It may be slightly old.
         """
-        return await self._ask(lambda engine: engine.services.counts.attention())
+        return await self._perform(ops.runs.Attention())
 
     def changes(self, *, where: str = "", limit: int = 50) -> AsyncIterator[list[RunView]]:
         """Yield the newest runs that fit a filter of `list`: now, and at most once a second if they have changed."""
-        return self._each(lambda engine: engine.services.listing.changes(where, limit))
+        return self._stream(ops.runs.Changes(where, limit))
 
     async def stops(
         self, id: str, first: int | None = None, last: int | None = None, *, whole: bool = False
@@ -435,7 +449,7 @@ class RunCalls(Asking):
         have 200 characters; with ``whole`` those of the first stop have 20,000. Another process does the replay, and
         imports the module of a Python workflow for it. No activity is called.
         """
-        return await self._ask(lambda engine: engine.services.replays.stops(id, first, last, whole))
+        return await self._perform(ops.runs.Stops(id, first, last, whole))
 
     # Last, because its name hides the type `list` from annotations behind it.
     async def list(
@@ -457,18 +471,13 @@ class RunCalls(Asking):
         cells to their required values; the workflow must name these cells in ``search``. ``where`` is a
         filter such as ``error == "Timeout" or (age > 2h and cells.total >= 100EUR)``; `InvalidInput` for a bad one.
         """
-        from raftoral.machines.listing import Filter  # Late, because most commands do without it.
-
-        cells = {
-            path: pack(to_plain(value), floats=True) for path, value in (attributes or {}).items()
-        }
-        wanted = Filter(
-            status, name, version, _moment(started_after), _moment(started_before), cells, where
+        period = started_after, started_before
+        return await self._perform(
+            ops.runs.List(status, name, version, *period, attributes, limit, after, where)
         )
-        return await self._ask(lambda engine: engine.services.listing.page(wanted, limit, after))
 
 
-class ScheduleCalls(Asking):
+class ScheduleCalls(Performing):
     """The methods of `Node` for schedules."""
 
     async def put_schedule(
@@ -497,65 +506,54 @@ class ScheduleCalls(Asking):
         that is more than ``catch_up`` late (default: seven days), and only the newest 1,000 do. Without
         a version each run uses the newest one.
         """
-        name, pinned, _ = target(workflow, version)
-        spec = SpecView(
-            name=name,
-            when=when,
-            input={} if input is None else input,
-            version=pinned or 0,
-            zone=zone,
-            overlap=overlap,
-            start_at=_moment(start) or 0,
-            end_at=_moment(end) or 0,
-            catch_up_ms=max(1, millis_of(as_span(CATCH_UP if catch_up is None else catch_up))),
+        name, version = _target(workflow, version)
+        return await self._perform(
+            ops.schedules.PutSchedule(
+                id, name, when, arguments_of(input), version, zone, overlap, start, end, catch_up
+            )
         )
-        return await self._ask(lambda engine: engine.services.schedules.put(id, spec))
 
     async def schedule(self, id: str) -> ScheduleView:
         """Return the state of a schedule; `UnknownSchedule` if there is none."""
-        return await self._ask(lambda engine: engine.services.schedules.show(id))
+        return await self._perform(ops.schedules.ShowSchedule(id))
 
     async def schedules(self) -> list[ScheduleView]:
         """Return all schedules, by id."""
-        return await self._ask(lambda engine: engine.services.schedules.all())
+        return await self._perform(ops.schedules.ListSchedules())
 
     async def pause_schedule(
         self, id: str, *, reason: str = "", request: str | None = None
     ) -> None:
         """Pause a schedule: it starts no runs, and those that it misses do not start later."""
-        await self._ask(lambda engine: engine.services.schedules.pause(id, reason, request))
+        await self._perform(ops.schedules.PauseSchedule(id, reason, request))
 
     async def resume_schedule(self, id: str, *, request: str | None = None) -> None:
         """Resume a paused schedule, from now on."""
-        await self._ask(lambda engine: engine.services.schedules.resume(id, request))
+        await self._perform(ops.schedules.ResumeSchedule(id, request))
 
     async def drop_schedule(self, id: str, *, revision: int | None = None) -> None:
         """Delete a schedule, if it exists. Its runs continue.
 
         Raises `ScheduleConflict` if its revision is no longer ``revision``.
         """
-        await self._ask(lambda engine: engine.services.schedules.drop(id, revision))
+        await self._perform(ops.schedules.DropSchedule(id, revision))
 
     async def trigger_schedule(self, id: str, *, at: datetime | None = None) -> str:
         """Start a run of a schedule now, even if another one is running; return its id.
 
         You can repeat the call with the same ``at``: it starts one run.
         """
-        moment = _moment(at)
-        return await self._ask(lambda engine: engine.services.schedules.trigger(id, moment))
+        return await self._perform(ops.schedules.TriggerSchedule(id, at))
 
     async def backfill_schedule(self, id: str, start: datetime, end: datetime) -> list[str]:
         """Start the runs that a schedule has from ``start`` to ``end``, both included.
 
         At most 1,000, even if others are running. Returns all ids; existing runs do not start again.
         """
-        first, last = moment_of(start), moment_of(end)
-        return [
-            *await self._ask(lambda engine: engine.services.schedules.backfill(id, first, last))
-        ]
+        return await self._perform(ops.schedules.BackfillSchedule(id, start, end))
 
 
-class ClusterCalls(Asking):
+class ClusterCalls(Performing):
     """The methods of `Node` for definitions and for the cluster."""
 
     @abstractmethod
@@ -571,9 +569,7 @@ class ClusterCalls(Asking):
         `raftoral amend` first checks that it fits their histories. ``instead_of`` is the meaning hash
         of the code that it replaces; raises `DefinitionRefused` if the version has another one now.
         """
-        return await self._ask(
-            lambda engine: engine.services.definitions.amend(definition, instead_of, signature)
-        )
+        return (await self._perform(ops.definitions.Amend(definition, instead_of, signature)))[0]
 
     async def deploy(
         self, what: str | Path | Workflow[Any, Any], *, path: str = "<text>"
@@ -585,8 +581,9 @@ class ClusterCalls(Asking):
         """
         if isinstance(what, Workflow):
             return [await self._deploy_python(what)]
-        path, text = (str(what), _read(what)) if isinstance(what, Path) else (path, what)
-        return await self._ask(lambda engine: engine.services.definitions.deploy_text(path, text))
+        if isinstance(what, Path):
+            what, path = _read(what), str(what)
+        return await self._perform(ops.definitions.Deploy(what, path))
 
     async def deploy_all(
         self,
@@ -605,43 +602,37 @@ class ClusterCalls(Asking):
         ``deploy_key`` and the ``signature`` is not for it. ``checks`` has for each what the replay of runs has
         found; `definitions` shows it. You can safely repeat the call.
         """
-        new, seen = list(definitions), list(checked_against)
-        return await self._ask(
-            lambda engine: engine.services.definitions.deploy_all(
-                new, seen, by, note, signature, [*checks]
-            )
+        return await self._perform(
+            ops.definitions.DeployAll(definitions, checked_against, by, note, signature, checks)
         )
 
     async def definitions(self) -> list[DefinitionView]:
         """Return every deployed version."""
-        return await self._ask(lambda engine: engine.definitions())
+        return await self._perform(ops.definitions.Definitions())
 
     async def definition(self, name: str, version: int | None = None) -> Definition:
         """Return a deployed version with its source; without a number the one that new runs take."""
-        return await self._ask(lambda engine: engine.services.definitions.find(name, version))
+        return await self._perform(ops.definitions.Definition(name, version))
 
     async def describe(self, name: str, version: int | None = None) -> WorkflowView:
         """Return a deployed version with its errors, JSON schemas and picture; `UnknownDefinition` if there is none."""
-        return await self._ask(lambda engine: engine.services.replays.describe(name, version))
+        return await self._perform(ops.definitions.Describe(name, version))
 
     async def migrate(self, run_id: str, version: int, *, other_undo: bool = False) -> None:
-        """Let a live run go on with another version of its workflow.
+        """Migrate a live run to another version of its workflow.
 
         The run keeps its id, cells, timers and mail. Raises `RunConflict` if the code of that version does not
         repeat the run's history, or would undo a completed step in another way, unless ``other_undo`` accepts
         that; and `Unavailable` if a step was attempted all the time.
         """
-        await self._ask(
-            lambda engine: engine.services.versions.migrate(run_id, version, other_undo)
-        )
+        await self._perform(ops.runs.Migrate(run_id, version, other_undo))
 
     async def missing(self, definitions: Sequence[Definition]) -> list[dict[int, str]]:
         """Return for each definition why nodes could not run it, by node; an empty text if one could.
 
         Nodes that do not answer are left out.
         """
-        asked = list(definitions)
-        return await self._ask(lambda engine: engine.services.versions.missing(asked))
+        return await self._perform(ops.definitions.Missing(definitions))
 
     async def set_version(
         self,
@@ -659,14 +650,12 @@ class ClusterCalls(Asking):
         before. To go back, activate the older version: the newer ones retire. Runs go on with the version
         that they have. Raises `DefinitionRefused`, for example if a run needs a version that you remove.
         """
-        await self._ask(
-            lambda engine: engine.services.versions.stand(name, version, state, percent, by, note)
-        )
+        await self._perform(ops.definitions.SetVersion(name, version, state, percent, by, note))
 
     # -------------------------------------------------------------- the cluster
     async def nodes(self) -> list[NodeView]:
         """Return the nodes of the cluster, as this one knows them."""
-        return await self._ask(lambda engine: engine.nodes())
+        return await self._perform(ops.cluster.Nodes())
 
     async def remove_node(self, node: int | str) -> None:
         """Remove a node, by number or name, from the cluster for ever; `nodes` shows the progress.
@@ -675,11 +664,11 @@ class ClusterCalls(Asking):
         can repeat the call. Raises `UnknownNode`, or `UsageError` if it is the last node, or if the
         other nodes would have no majority (the message says what to do).
         """
-        await self._ask(lambda engine: engine.services.removal.ask(node))
+        await self._perform(ops.cluster.RemoveNode(node))
 
     async def queues(self) -> list[QueueView]:
         """Return the queues of the cluster, by name, with how many calls run and wait in each."""
-        return await self._ask(lambda engine: engine.services.queues.all())
+        return await self._perform(ops.cluster.Queues())
 
     async def set_queue(self, queue: Queue, *, request: str | None = None) -> None:
         """Give a queue other limits, at once and on all nodes: ``set_queue(Queue("emails", concurrency=5))``.
@@ -687,7 +676,9 @@ class ClusterCalls(Asking):
         They hold until an application starts whose code declares other limits than before. Calls that run go
         on, also if there are too many now. The same ``request`` sets them once.
         """
-        await self._ask(lambda engine: engine.services.queues.set(queue, request))
+        checked("queue", instance_of(Queue, "a Queue"), queue)
+        limits = queue.concurrency, queue.rate, queue.per, queue.per_key
+        await self._perform(ops.cluster.PutQueue(queue.name, *limits, request))
 
     async def finish_upgrade(self) -> None:
         """Enable what the newest release brought, once all nodes run it; `status` shows what is missing.
@@ -695,15 +686,15 @@ class ClusterCalls(Asking):
         After that no node can go back to an older release. Raises `UsageError` with what to do first. You
         can repeat the call.
         """
-        await self._ask(lambda engine: engine.services.releases.finish())
+        await self._perform(ops.cluster.FinishUpgrade())
 
     async def status(self) -> ClusterView:
         """Return the cluster as this node sees it."""
-        return await self._ask(lambda engine: engine.view())
+        return await self._perform(ops.cluster.Status())
 
     async def metrics(self) -> str:
         """Return the metrics of this node in the text format of Prometheus, as ``/metrics`` does."""
-        return await self._ask(lambda engine: engine.metrics())
+        return await self._perform(ops.cluster.Metrics())
 
     def backup(self) -> AsyncIterator[bytes]:
         """Yield the bytes of a backup of the whole cluster as it is now; `raftoral restore` reads them.
@@ -711,10 +702,10 @@ class ClusterCalls(Asking):
         The backup is complete only if the iteration ends without an error. It contains all inputs and
         results, and the tokens of callbacks. Raises `Unavailable` if a group has no leader.
         """
-        return self._each(lambda engine: engine.services.backups.stream())
+        return self._stream(ops.cluster.Backup())
 
 
-class AccessCalls(Asking):
+class AccessCalls(Performing):
     """The methods of `Node` for tokens and certificates."""
 
     async def create_token(
@@ -732,60 +723,65 @@ class AccessCalls(Asking):
         self, digest: str, scopes: str | Sequence[str], *, name: str = "", expires: Span = "90d"
     ) -> TokenView:
         """Accept a long random text of your own as a token, by its SHA-256. You can repeat the call."""
-        checked, lifetime = checked_scopes(scopes), millis_of(as_span(expires))
-        return await self._ask(
-            lambda engine: engine.services.access.add(digest, name, checked, lifetime)
-        )
+        return await self._perform(ops.cluster.AddToken(digest, scopes, name, expires))
 
     async def tokens(self) -> list[TokenView]:
         """Return all tokens without their secrets, the oldest first."""
-        return await self._ask(lambda engine: engine.services.access.all())
+        return await self._perform(ops.cluster.Tokens())
 
     async def check_token(self, digest: str) -> TokenView:
         """Return the token with this SHA-256; `Unauthenticated` unless it is valid."""
-        return await self._ask(lambda engine: engine.services.access.check(digest))
+        return await self._perform(ops.cluster.CheckToken(digest))
 
     async def revoke_token(self, id: str) -> list[int]:
         """Revoke a token, by its id or by itself. Return the nodes that have not confirmed it yet.
 
         Those may accept it for up to five minutes. You can repeat the call.
         """
-        which = digest_of(id)[:12] if id.startswith("rft_") else id
-        return await self._ask(lambda engine: engine.services.access.revoke(which, False))
+        return await self._perform(ops.cluster.RevokeToken(id))
 
     async def revoke_certificate(self, serial: str) -> list[int]:
         """Revoke the certificate of a node or a client, by its serial number in hexadecimal; see `revoke_token`."""
-        return await self._ask(lambda engine: engine.services.access.revoke(serial, True))
+        return await self._perform(ops.cluster.RevokeCertificate(serial))
 
 
 class Calls(RunCalls, ScheduleCalls, ClusterCalls, AccessCalls):
     """All that a node can be asked, by its own application or by a client."""
 
 
-def moment_of(at: datetime) -> int:
-    """Return a datetime as milliseconds since 1970; `UsageError` for one without a zone."""
-    if at.tzinfo is None:
-        raise UsageError(f"{at} has no time zone; use a datetime such as datetime.now(UTC)")
-    return millis_since_epoch(at)
+def _target(workflow: str | Workflow[Any, Any], version: int | None) -> tuple[str, int | None]:
+    if isinstance(workflow, Workflow):
+        return workflow.name, workflow.version
+    return workflow, version
 
 
-def _moment(at: datetime | None) -> int | None:
-    return None if at is None else moment_of(at)
-
-
-def target(workflow: str | Workflow[Any, Any], version: int | None) -> tuple[str, int | None, Any]:
-    """Return name, version and result type of what is to be started."""
-    if isinstance(workflow, str):
-        return workflow, version, Any
-    flow = result_type(workflow.function)
-    arguments = getattr(flow, "__args__", ())
-    return workflow.name, workflow.version, arguments[-1] if arguments else Any
+def _start(
+    workflow: str | Workflow[Any, Any],
+    input: Any,
+    id: str | None,
+    version: int | None,
+    policy: Policy = "join",
+    request: str | None = None,
+    queue: Queue | str | None = None,
+    key: str | int = "",
+    priority: int = PRIORITY,
+) -> ops.runs.Start:
+    name, version = _target(workflow, version)
+    given = arguments_of(input)
+    return ops.runs.Start(
+        *(name, given, id, version, policy, request),
+        queue=queue,
+        key=key,
+        priority=priority,
+        single=given is input and not isinstance(input, Mapping | list | tuple),
+        code=workflow if isinstance(workflow, Workflow) else None,
+    )
 
 
 def _read(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from None
+        raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise UsageError(f"{path} is not a UTF-8 text") from None
+        raise InvalidInput(f"{path} is not a UTF-8 text") from None

@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, overload
 
 from raftoral.errors import NodeRemoved, NodeStopped, Unavailable, UsageError
 from raftoral.registry.app import Registry
@@ -26,17 +26,19 @@ from raftoral.runtime.engine import Engine
 from raftoral.runtime.execution.threads import loop_in_thread, run_apart
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls
+from raftoral.runtime.handlers import LocalTransport
 from raftoral.runtime.settings import HTTP, LISTEN, STOP_GRACE_S
 from raftoral.security.tls import TlsFiles
 
 if TYPE_CHECKING:
     import threading
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
     from concurrent import futures
     from types import TracebackType
 
     from raftoral.registry.interceptors import Interceptor
     from raftoral.replay.effects import Span
+    from raftoral.runtime.operations.base import Transport
     from raftoral.runtime.runs import Run
     from raftoral.runtime.views import DefinitionView
     from raftoral.security.keys import Codec
@@ -58,6 +60,7 @@ class Node(Calls):
     - ``role``: a ``client`` sends its calls to the process that has the ``data`` folder, and never executes runs
       itself; `Unavailable` if there is none. A ``server`` may become the node. None is a server, except for a
       `BlockingNode` that is started during ``django.setup()``: see docs/django.md.
+    - ``name``: what lists and logs call this node; with ``tls`` it is that of the certificate.
     - ``listen``: the address for other nodes; ``advertise`` if they must use a different one.
     - ``http``: where the HTTP API listens, for `raftoral` commands and clients, such as ``127.0.0.1:7480``,
       or ``unix:PATH`` for a Unix socket. None: there is no HTTP API.
@@ -86,6 +89,7 @@ class Node(Calls):
       encrypted, but for the searched cells named in ``plain_cells``. Use the same on every node.
     - ``deploy_key``: a file with the public key that deployments from outside must be signed for. What the
       application itself registers needs no signature. Use the same key on every node.
+    - ``config``: a complete `NodeConfig`, in place of all settings above but ``registry`` and ``role``.
     """
 
     def __init__(
@@ -348,20 +352,13 @@ class Node(Calls):
     async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, T]]) -> T:
         return await self._call(work(self._running()))
 
-    async def _each(self, work: Callable[[Engine], AsyncGenerator[T]]) -> AsyncIterator[T]:
-        items = work(self._running())
+    @property
+    def _transport(self) -> Transport:
+        return self._local_transport
 
-        async def following() -> T | None:
-            return await anext(items, None)
-
-        while (item := await self._call(following())) is not None:
-            try:
-                yield item
-            except GeneratorExit:
-                with suppress(NodeStopped):
-                    await self._call(items.aclose())
-                raise
-            self._running()
+    @cached_property
+    def _local_transport(self) -> Transport:
+        return LocalTransport(self._running, self._call)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         async def changed(engine: Engine) -> None:
@@ -387,3 +384,30 @@ class Node(Calls):
             work.close()
             raise NodeStopped("this node is not running")
         return await asyncio.wrap_future(run_apart(work, self._loop))
+
+
+class Local(Calls):
+    """What a node's own servers call: always the engine in this process.
+
+    A worker that takes over still sends its calls to the socket, which by then is its own.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.config = node.config
+        self.check_certificate = node.check_certificate
+        self.schemas = partial(Node.schemas, node)
+
+    @property
+    def _transport(self) -> Transport:
+        return self._node._local_transport  # noqa: SLF001  # same module
+
+    def _interceptors(self) -> Sequence[Interceptor]:
+        return self._node.registry.interceptors
+
+    async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
+        return await self._node._deploy_python(workflow)  # noqa: SLF001  # same module
+
+
+Served: TypeAlias = Node | Local
+"""What the HTTP API and gRPC serve."""

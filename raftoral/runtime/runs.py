@@ -11,8 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from raftoral.runtime.facade import RunCalls
-    from raftoral.runtime.history.histories import Steps
-    from raftoral.runtime.views import HistoryView, RunView
+    from raftoral.runtime.views import HistoryView, RunView, Steps
 
 R = TypeVar("R")
 

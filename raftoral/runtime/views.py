@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import asdict, astuple, dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, cast
 
 from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - read at run time
 
@@ -296,6 +296,20 @@ class ScheduleView:
         plain = {each.name: getattr(self, each.name) for each in fields(self)}
         del plain["recent"]  # They are in other groups.
         return {**plain, "spec": self.spec.plain()}
+
+
+class Steps(NamedTuple):
+    """Some settled steps of one generation of a run, from ``position`` on, as canonical bytes.
+
+    ``times`` say when each was settled. ``complete`` says that the run has ended with the last of
+    them.
+    """
+
+    generation: int
+    position: int
+    events: list[bytes]
+    times: list[int]
+    complete: bool
 
 
 @dataclass(frozen=True, slots=True)

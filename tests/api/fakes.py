@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import inspect
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from raftoral.api.endpoints import ENDPOINTS
 from raftoral.errors import (
     DefinitionRefused,
     RunConflict,
     UnknownDefinition,
     UnknownNode,
     UnknownRun,
+    WorkflowFailed,
 )
 from raftoral.ids import Millis
+from raftoral.replay.effects import Queue
 from raftoral.replay.history import CellSet, RunEnded, RunStarted, encode
-from raftoral.runtime.history.histories import Steps
+from raftoral.runtime.facade import Calls
+from raftoral.runtime.operations import cluster, definitions, runs, schedules
 from raftoral.runtime.views import (
     AttemptView,
     ClusterView,
@@ -29,6 +34,7 @@ from raftoral.runtime.views import (
     RunView,
     ScheduleView,
     SpecView,
+    Steps,
     WarningView,
 )
 
@@ -56,6 +62,11 @@ ANSWERS: dict[str, Any] = {
     "schemas": [],
     "trigger_schedule": "nightly@1",
     "backfill_schedule": ["nightly@1", "nightly@2"],
+}
+
+METHODS = {each.operation: each.name for each in ENDPOINTS} | {
+    schedules.ShowSchedule: "schedule",
+    schedules.ListSchedules: "schedules",
 }
 
 TIMES = [1_000, 1_001, 2_000]
@@ -94,6 +105,35 @@ class FakeNode(AnyType):
     """Set when 200 calls have."""
     looks: int = 2
     """How often a node that leaves is still shown."""
+
+    async def _perform(self, op: Any, intercept: bool = True) -> Any:
+        """Execute an operation by the method that `Node` has for it."""
+        match op:
+            case runs.Start():
+                options = ("id", "version", "policy", "request", "queue", "key", "priority")
+                given = {name: getattr(op, name) for name in options}
+                return (await self.start_run(op.workflow, op.input, **given)).id
+            case runs.Fork():
+                return (await self._stream(op)).id
+            case runs.Show() if op.timeout:
+                return await self.wait(op.id, op.timeout, or_parked=op.or_parked)
+            case runs.FailCallback():
+                error = WorkflowFailed(op.name, op.message, op.details)
+                return await self.fail_callback(op.token, error)
+            case cluster.PutQueue():
+                queue = Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key)
+                return await self.set_queue(queue, request=op.request)
+            case definitions.Definition():
+                raise UnknownDefinition("this node keeps no sources")
+        return await self._stream(op)
+
+    def _stream(self, op: Any) -> Any:
+        """The fields of an operation are named as the arguments of its method."""
+        name = METHODS[type(op)]
+        parameters = [*inspect.signature(getattr(Calls, name)).parameters.values()][1:]
+        args = [getattr(op, p.name) for p in parameters if p.kind is not p.KEYWORD_ONLY]
+        kwargs = {p.name: getattr(op, p.name) for p in parameters if p.kind is p.KEYWORD_ONLY}
+        return getattr(self, name)(*args, **kwargs)
 
     def _check(self) -> None:
         if self.failing is not None:

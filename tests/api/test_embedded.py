@@ -105,7 +105,7 @@ def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
     service: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A service cannot say that it stops, so no stream is long; clients notice nothing of that."""
-    monkeypatch.setattr("raftoral.api.runs.MOUNTED_SECONDS", 0.1)
+    monkeypatch.setattr("raftoral.api.streams.MOUNTED_SECONDS", 0.1)
     node = FakeNode()
 
     async def run() -> None:

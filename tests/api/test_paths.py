@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
 
 import httpx
@@ -116,7 +116,7 @@ SOME = Some()
                     "overlap": "buffer_one",
                     "start": NINE,
                     "end": None,
-                    "catch_up": "1h",
+                    "catch_up": timedelta(hours=1),
                 },
             ),
             SCHEDULE,
@@ -234,7 +234,12 @@ def test_lists_are_filtered_by_what_the_client_says() -> None:
 @pytest.mark.parametrize(
     ("method", "path", "body", "says"),
     [
-        ("POST", "/v1/runs", {"name": "order", "policy": "maybe"}, "unknown policy 'maybe'"),
+        (
+            "POST",
+            "/v1/runs",
+            {"name": "order", "policy": "maybe"},
+            "policy must be one of join, reject, retry_failed, not 'maybe'",
+        ),
         ("GET", "/v1/runs?started_after=yesterday", None, "2026-11-25T09:00:00Z, not 'yesterday'"),
         ("GET", "/v1/runs?started_before=2026-11-25", None, "must be a time"),
         ("GET", "/v1/runs?attributes=[1]", None, "attributes must be a JSON object"),
@@ -245,13 +250,13 @@ def test_lists_are_filtered_by_what_the_client_says() -> None:
             None,
             "limit must be a whole number",
         ),
-        ("GET", "/v1/runs?limit=1234567890", None, "of at most 9 digits"),
+        ("GET", "/v1/runs?limit=1234567890", None, "limit must be from 1 to 1,000"),
         ("PUT", "/v1/schedules/s", {"name": "order"}, "when"),
         (
             "PUT",
             "/v1/schedules/s",
             {"name": "o", "when": "x", "overlap": "no"},
-            "unknown overlap 'no'",
+            "overlap must be one of skip, ",
         ),
         ("POST", "/v1/schedules/s/backfill", {"start": "", "end": ""}, "start must be a time"),
         ("POST", "/v1/schedules/s/trigger", {"at": "noon"}, "at must be a time"),
@@ -297,7 +302,7 @@ def test_an_update_that_is_not_answered_is_no_error() -> None:
             client.update("r", "add", timeout=0)
 
     with_client(node, use)
-    assert waited == [0.005, 0.0]
+    assert waited == [0.005, 0.001]
 
 
 # ------------------------------------------------------------------ streams

@@ -85,7 +85,7 @@ def test_client_raises_the_class_that_the_node_raised() -> None:
         with pytest.raises(errors.DefinitionRefused, match="RWF0101"):
             client.deploy("broken")
         with pytest.raises(errors.InvalidInput):
-            client.start_run("order", 3)
+            client.start_run("order", object())
 
     with_client(FakeNode(), use)
 

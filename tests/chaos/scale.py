@@ -22,6 +22,7 @@ import httpx
 
 from raftoral.client.clients import Client
 from raftoral.client.wire import finished
+from raftoral.convert import to_plain
 from raftoral.errors import RaftoralError, RunEnded, Unavailable, UnknownRun
 from raftoral.machines import planner
 from tests.bench.processes import Cluster
@@ -119,9 +120,11 @@ class Visitor(Caller):
         answer: httpx.Response | None = None
         try:
             if method == "GET":
-                body = finished(client.node.http.get(url, more.get("params"), exact=False))
+                body = finished(
+                    client.node.http.request("GET", url, more.get("params"), exact=False)
+                )
             else:
-                body = finished(client.node.http.send(method, url, more["json"]))
+                body = finished(client.node.http.request(method, url, None, to_plain(more["json"])))
             answer = httpx.Response(200, json=body)
         except (UnknownRun, RunEnded) as error:
             answer = httpx.Response(404, json={"error": {"code": error.code}})

@@ -59,7 +59,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
                     "overlap": "skip",
                     "start": NINE,
                     "end": None,
-                    "catch_up": "1h",
+                    "catch_up": timedelta(hours=1),
                 },
             ),
             "schedule nightly fires next at 1970-01-01 00:00:09Z",

@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import re
 import time
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from operator import attrgetter
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from raftoral import AsyncClient, BlockingNode, Client, Flow, Money, Registry, errors, workflow
+from raftoral import (
+    AsyncClient,
+    BlockingNode,
+    Client,
+    Flow,
+    Money,
+    Node,
+    Registry,
+    Run,
+    errors,
+    workflow,
+)
 from raftoral.api.server import serve
-from raftoral.client.remote import RemoteEngine, Services
-from raftoral.runtime import engine, facade, wiring
+from raftoral.runtime.blocking import BlockingRun
 from tests.api.fakes import FakeNode
 
 VALUE = {
@@ -29,37 +37,36 @@ VALUE = {
 }
 
 
-def parameters(function: Any) -> list[tuple[str, Any]]:
-    """Return the names and kinds of what a function takes."""
-    return [(each.name, each.kind) for each in inspect.signature(function).parameters.values()]
+def parameters(function: Any) -> list[tuple[str, Any, Any]]:
+    """Return the names, kinds and defaults of what a function takes."""
+    found = inspect.signature(function).parameters.values()
+    return [(each.name, each.kind, each.default) for each in found]
 
 
-def test_a_blocking_client_has_every_method_of_a_node() -> None:
-    """An `AsyncClient` inherits them; those that block have the same arguments."""
-    assert issubclass(AsyncClient, facade.Calls)
-    for name, method in inspect.getmembers(facade.Calls, inspect.isfunction):
-        if name.startswith("_"):
+@pytest.mark.parametrize(
+    ("kind", "twin"), [(Node, BlockingNode), (AsyncClient, Client), (Run, BlockingRun)]
+)
+def test_a_blocking_class_has_all_that_its_async_one_has(kind: type, twin: type) -> None:
+    """The same members with the same arguments, and a docstring for each."""
+    assert kind is Run or parameters(twin) == parameters(kind)
+    # The first two need the application's event loop; the others are for the command line and for Django.
+    exempt = {"asgi", "lifespan", "shared", "command"}
+    for name, member in inspect.getmembers(kind):
+        if name.startswith("_") or name in exempt:
             continue
-        # That of a node also starts the node itself.
-        for kind in (Client,) if name == "start" else (Client, BlockingNode):
-            assert parameters(getattr(kind, name)) == parameters(method), name
+        other = getattr(twin, name)
+        assert inspect.getdoc(other), name
+        if inspect.isfunction(member):
+            assert parameters(other) == parameters(member), name
+            assert not inspect.iscoroutinefunction(other), name
 
 
-def test_a_client_asks_what_the_engine_of_a_node_answers() -> None:
-    """The methods are shared, so all that they ask for is on both sides, with the same arguments."""
-    remote = RemoteEngine(cast("Any", None))
-    asked = set(re.findall(r"\bengine\.([a-z_.]+)\(", inspect.getsource(facade)))
-    assert len(asked) > 30
-    for name in asked:
-        mine = attrgetter(name)(remote)
-        home: Any = engine.Engine
-        if name.startswith("services."):
-            home = getattr(wiring, type(mine.__self__).__name__)
-        real = getattr(home, name.rpartition(".")[2])
-        assert parameters(mine) == parameters(real)[1:], name
-    assert set(vars(Services(cast("Any", None)))) == {
-        name.split(".")[1] for name in asked if name.startswith("services.")
-    }
+@pytest.mark.parametrize("kind", [Node, BlockingNode, AsyncClient, Client])
+def test_help_explains_every_argument(kind: type) -> None:
+    """In the class's own docstring, which is all that `help` and editors show."""
+    names = {*inspect.signature(kind).parameters}
+    assert len(names) > 5
+    assert {name for name in names if f"``{name}" not in kind.__doc__} == set()
 
 
 def test_values_come_back_as_what_they_are() -> None:

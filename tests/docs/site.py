@@ -9,16 +9,16 @@ import subprocess
 import sys
 from dataclasses import fields, is_dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from typer.main import get_command
 
 import raftoral
 from raftoral import testing
-from raftoral.api import bodies, tokens
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import root
 from raftoral.runtime import views
+from raftoral.runtime.operations import responses
 from raftoral.runtime.settings import SETTINGS
 from tests.docs.check import ROOT
 
@@ -72,11 +72,20 @@ def python_api() -> Iterator[str]:
 def types() -> Iterator[str]:
     """Yield the paragraphs about requests and answers."""
     yield "# Requests and answers"
-    for module in (views, bodies, tokens):
-        for name, kind in inspect.getmembers(module, is_dataclass):
-            if kind.__module__ == module.__name__:
-                lines = "".join(f"{each.name}: {each.type}\n" for each in fields(kind))
-                yield from (f"## {name}", _doc(kind), f"```python\n{lines}```" * bool(lines))
+    kinds = [
+        kind
+        for module in (views, responses)
+        for _, kind in inspect.getmembers(module, is_dataclass)
+        if kind.__module__ == module.__name__
+    ]
+    for kind in (*kinds, *dict.fromkeys(each.body for each in ENDPOINTS if each.body)):
+        hints = get_type_hints(kind)
+        lines = "".join(f"{each.name}: {_type(hints[each.name])}\n" for each in fields(kind))
+        yield from (f"## {kind.__name__}", _doc(kind), f"```python\n{lines}```" * bool(lines))
+
+
+def _type(hint: Any) -> str:
+    return re.sub(r"\b(?:raftoral[\w.]*|typing)\.", "", inspect.formatannotation(hint))
 
 
 def http_api() -> Iterator[str]:
@@ -89,7 +98,12 @@ def http_api() -> Iterator[str]:
         for word, kind in (("Body", each.body), ("Answer", each.answer)):
             if is_dataclass(kind):
                 facts.append(f"- {word}: [{kind.__name__}](types.md#{kind.__name__.lower()})")
-        yield from (f"## `{each.method} {each.path}`", each.summary, "\n".join(facts))
+        yield from (
+            f"## `{each.method} {each.path}`",
+            each.summary,
+            each.description,
+            "\n".join(facts),
+        )
 
 
 def all_commands() -> Iterator[tuple[str, Any]]:

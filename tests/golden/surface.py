@@ -174,6 +174,8 @@ def _refusals(label, before, now):
     for kind in {p.kind for p in old.parameters.values()}:
         if kind is inspect.Parameter.VAR_POSITIONAL:
             calls.append(([*by_position, *["more"] * POSITIONS_MAX], every))
+        elif label == "raftoral.BlockingNode":
+            continue  # Its keywords were those of `Node`, whose signature it has.
         elif kind is inspect.Parameter.VAR_KEYWORD and not any(p[:2] == "**" for p in now):
             yield f"{label} takes no other keywords"
     problems = set()

@@ -638,10 +638,10 @@ def test_a_fork_goes_on_from_the_steps_that_it_was_given() -> None:
             for _ in range(2):
                 fork = await node.fork("w", 2, new_id="v")
             for position in (0, -1):
-                with pytest.raises(UsageError, match="takes over 1 event of the run or more"):
+                with pytest.raises(UsageError, match="position must be from 1"):
                     await node.fork("w", position)
             for generation in (-1, 2**80):
-                with pytest.raises(UsageError, match="generations are counted from 0"):
+                with pytest.raises(UsageError, match="generation must be from 0"):
                     await node.retry("w", generation=generation)
             await fork.signal("number", 2)
             assert await fork.result(10) == 2
@@ -739,7 +739,7 @@ def test_runs_are_listed_by_what_they_are() -> None:
             }
             assert await ids(started_before=at - timedelta(hours=1)) == []
             assert (await other.show("w2")).attributes == {"state": "got"}
-            with pytest.raises(UsageError, match="has no time zone"):
+            with pytest.raises(UsageError, match="started_after must be a time with a time zone"):
                 await node.list(started_after=datetime(2026, 1, 1))  # noqa: DTZ001
 
     asyncio.run(main())

@@ -129,9 +129,9 @@ def test_what_cannot_be_a_schedule_is_refused_when_it_is_stored() -> None:
                 await node.put_schedule("s", reported, [1], when="sometimes")
             with pytest.raises(UsageError, match="this system has no time zone"):
                 await node.put_schedule("s", reported, [1], when="@daily", zone="Mars/Olympus")
-            with pytest.raises(UsageError, match="cannot be a run id"):
+            with pytest.raises(InvalidInput, match=r"id must be .* without '/'"):
                 await node.put_schedule("a/b", reported, [1], when="@daily")
-            with pytest.raises(UsageError, match="has no time zone"):
+            with pytest.raises(InvalidInput, match="must be a time with a time zone"):
                 await node.put_schedule(
                     "s",
                     reported,

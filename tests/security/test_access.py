@@ -331,7 +331,8 @@ def test_the_proto_file_is_the_service(rewrite: bool) -> None:
     lines = ['syntax = "proto3";', "", f"package {proto.PACKAGE};", "", "service Raftoral {"]
     for each in proto.FILE.service[0].method:
         endpoint = proto.METHODS[each.name]
-        lines.append(f"  // {endpoint.summary} Scopes: {endpoint.scopes}.")
+        said = f"{endpoint.summary} {endpoint.description}".strip()
+        lines.append(f"  // {said} Scopes: {endpoint.scopes}.")
         lines.append(  # With full type names: inside the service, a method hides the message of its name.
             f"  rpc {each.name}({each.input_type}) returns ({'stream ' * each.server_streaming}{each.output_type});"
         )

@@ -27,15 +27,15 @@ from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.control.requests import Requests
 from raftoral.runtime.execution.attempts import Attempts
-from raftoral.runtime.facade import RunCalls
 from tests import transcript
+from tests.sim.calls import Calls
 from tests.sim.cluster import Options
 from tests.sim.faults import CALM
 from tests.sim.soak import quiet
 from tests.sim.stack.cluster import EXECUTION, StackCluster
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable
 
     import pytest
 
@@ -59,19 +59,6 @@ def order(amount: int) -> Flow[str]:
     yield from ReceiveSignal("approved")
     receipt = yield from Compute("payment", charge, amount)
     return receipt
-
-
-class Calls(RunCalls):
-    """What `Node` has for runs, in the loop of a simulated node."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-
-    async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, Any]]) -> Any:
-        return await work(self._engine)
-
-    def _each(self, work: Callable[[Engine], Any]) -> Any:
-        return work(self._engine)
 
 
 class Journey(StackCluster):

@@ -5,25 +5,23 @@ from __future__ import annotations
 import re
 from inspect import iscoroutinefunction, signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
 import raftoral
 from raftoral.registry.apps import load_file
 from raftoral.replay.effects import Effect
-from raftoral.runtime.facade import RunCalls
+from tests.sim.calls import Calls
 from tests.sim.cluster import Options
 from tests.sim.faults import CALM
 from tests.sim.soak import quiet
 from tests.sim.stack.cluster import StackCluster
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
     from types import ModuleType
 
     from raftoral import Registry
-    from raftoral.runtime.engine import Engine
 
 PAGE = Path(__file__).parents[2] / "docs" / "python.md"
 STARTED_S = 5.0
@@ -45,19 +43,6 @@ def test_every_effect_is_in_the_guide(guide: ModuleType) -> None:
         name for name, one in public.items() if isinstance(one, type) and issubclass(one, Effect)
     }
     assert effects - {"Effect"} <= vars(guide).keys()
-
-
-class Calls(RunCalls):
-    """What `Node` has for runs, in the loop of a simulated node."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-
-    async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, Any]]) -> Any:
-        return await work(self._engine)
-
-    def _each(self, work: Callable[[Engine], Any]) -> Any:
-        return work(self._engine)
 
 
 class Simulated(StackCluster):

@@ -99,7 +99,7 @@ class Requests:
         version: int | None,
         policy: str,
         request: str | None = None,
-        code: Workflow[Any, Any] | None = None,
+        code: Workflow[Any, Any] | str | None = None,
         place: Place | None = None,
     ) -> RunId:
         """Start a run, or do what ``policy`` says if the id is taken; return its id.

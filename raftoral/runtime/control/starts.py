@@ -81,11 +81,17 @@ class Starts:
             Millis(id_ or millis_of(self.config.id_retention)),
         )
 
-    def conflict(self, start: StartRun, code: Workflow[Any, Any] | None) -> str:
+    def conflict(self, start: StartRun, code: Workflow[Any, Any] | str | None) -> str:
         """Return why a run that begins now would not run the code of this application; empty if it may.
 
-        That matters to a caller who gave the ``code``, and where no other node could have the code.
+        That matters to a caller who gave the ``code``, and where no other node could have the code. Another
+        process gives its code as ``VERSION:MEANING_HASH``.
         """
+        if isinstance(code, str):
+            version, _, meaning = code.partition(":")
+            if version == str(start.version) and meaning != start.meaning_hash:
+                return f"{start.name} version {start.version} is deployed with other code than the caller has"
+            code = None
         own = code or self.loader.own(start.name, start.version)
         if own is None or python_definition(own).meaning_hash == start.meaning_hash:
             return ""

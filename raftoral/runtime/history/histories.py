@@ -18,7 +18,7 @@ from raftoral.machines import runs
 from raftoral.replay.history import RunStarted, decode, without_secrets
 from raftoral.runtime.base.sealing import is_encrypted, with_events
 from raftoral.runtime.base.subscriptions import STEPS, Topic
-from raftoral.runtime.views import HistoryView
+from raftoral.runtime.views import HistoryView, Steps
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -34,20 +34,6 @@ if TYPE_CHECKING:
 
 PAGE_BYTES_MAX: Final = 256 * 1024
 PAGE_EVENTS_MAX: Final = 500
-
-
-class Steps(NamedTuple):
-    """Some settled steps of one generation of a run, from ``position`` on, as canonical bytes.
-
-    ``times`` say when each was settled. ``complete`` says that the run has ended with the last of
-    them.
-    """
-
-    generation: int
-    position: int
-    events: list[bytes]
-    times: list[int]
-    complete: bool
 
 
 class Beginning(NamedTuple):

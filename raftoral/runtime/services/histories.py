@@ -1,5 +1,5 @@
 """The earlier import path of `Steps`, which `follow` yields."""
 
-from raftoral.runtime.history.histories import Steps
+from raftoral.runtime.views import Steps
 
 __all__ = ["Steps"]

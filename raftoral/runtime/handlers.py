@@ -1,0 +1,243 @@
+"""Which service of a node executes each operation, and the way there from the application's loop."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from raftoral.codec import pack
+from raftoral.errors import InvalidInput, NodeStopped, WorkflowFailed
+from raftoral.machines.listing import Filter
+from raftoral.replay.effects import Queue, as_span
+from raftoral.replay.effects.queues import Place
+from raftoral.runtime.operations import cluster, definitions, runs, schedules
+from raftoral.runtime.views import SpecView
+from raftoral.values import millis_of, millis_since_epoch
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+    from datetime import datetime
+
+    from raftoral.runtime.engine import Engine
+    from raftoral.runtime.operations.base import Operation, Stream
+    from raftoral.runtime.views import DefinitionView, RunView, ScheduleView
+
+R = TypeVar("R")
+
+CATCH_UP: Final = "7d"
+"""How late the run of a schedule may start by default."""
+
+
+class Handlers:
+    """The transport of a caller that is in the node's loop already."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+
+    @cached_property
+    def table(self) -> dict[type, Any]:
+        """The handler of each operation. The engine has its services only once it has started."""
+        return _table(self.engine)
+
+    async def call(self, op: Operation[R]) -> R:
+        """Return the result."""
+        return cast("R", await self.table[type(op)](op))
+
+    def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
+        """Yield the results."""
+        return cast("AsyncGenerator[R]", self.table[type(op)](op))
+
+
+class LocalTransport:
+    """The transport of an embedded node: it crosses to the node's loop, and serialises nothing.
+
+    ``running`` returns the engine or raises why there is none; ``cross`` runs a coroutine in its loop.
+    """
+
+    def __init__(
+        self,
+        running: Callable[[], Engine],
+        cross: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
+    ) -> None:
+        self._running = running
+        self._cross = cross
+        self._handlers: Handlers | None = None
+
+    def _current(self) -> Handlers:
+        engine, handlers = self._running(), self._handlers
+        if handlers is None or handlers.engine is not engine:
+            handlers = self._handlers = Handlers(engine)
+        return handlers
+
+    async def call(self, op: Operation[R]) -> R:
+        """Return the result."""
+        return cast("R", await self._cross(self._current().call(op)))
+
+    async def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
+        """Yield the results."""
+        items = self._current().stream(op)
+
+        async def following() -> R | None:
+            return await anext(items, None)
+
+        while (item := await self._cross(following())) is not None:
+            try:
+                yield item
+            except GeneratorExit:
+                with suppress(NodeStopped):
+                    await self._cross(items.aclose())
+                raise
+            self._running()
+
+
+async def _start(e: Engine, op: runs.Start) -> str:
+    def start(given: object) -> Awaitable[str]:
+        return e.services.requests.start(
+            op.workflow,
+            given,
+            run_id=op.id,
+            version=op.version,
+            policy=op.policy,
+            request=op.request,
+            code=op.code or op.code_hash or None,
+            place=op.queue and Place(op.queue, op.key, op.priority),
+        )
+
+    if not op.single:
+        return await start(op.input)
+    # One object is the first argument, or its fields are the arguments. The second is usual for `.rwf`.
+    found = await e.services.definitions.find(op.workflow, op.version, op.id or "")
+    first, second = (op.input, [op.input]) if found.kind == "rwf" else ([op.input], op.input)
+    try:
+        return await start(first)
+    except InvalidInput:
+        with suppress(InvalidInput):
+            return await start(second)
+        raise
+
+
+def _show(e: Engine, op: runs.Show) -> Awaitable[RunView]:
+    if op.timeout:
+        return e.services.lookup.wait(op.id, _limit(op.timeout), or_parked=op.or_parked)
+    return e.services.lookup.show(op.id, local=op.local, or_copy=True)
+
+
+def _list(e: Engine, op: runs.List) -> Awaitable[list[RunView]]:
+    cells = {path: pack(value, floats=True) for path, value in (op.attributes or {}).items()}
+    period = _millis(op.started_after), _millis(op.started_before)
+    wanted = Filter(op.status, op.name, op.version, *period, cells, op.where)
+    return e.services.listing.page(wanted, op.limit, op.after)
+
+
+def _put_schedule(e: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
+    spec = SpecView(
+        name=op.workflow,
+        when=op.when,
+        input=op.input,
+        version=op.version or 0,
+        zone=op.zone,
+        overlap=op.overlap,
+        start_at=_millis(op.start) or 0,
+        end_at=_millis(op.end) or 0,
+        catch_up_ms=max(1, millis_of(as_span(CATCH_UP if op.catch_up is None else op.catch_up))),
+    )
+    return e.services.schedules.put(op.id, spec)
+
+
+async def _backfill(e: Engine, op: schedules.BackfillSchedule) -> list[str]:
+    period = millis_since_epoch(op.start), millis_since_epoch(op.end)
+    return [*await e.services.schedules.backfill(op.id, *period)]
+
+
+async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
+    return [await e.services.definitions.amend(op.definition, op.instead_of, op.signature)]
+
+
+async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
+    await e.services.removal.ask(op.node)
+
+
+def _limit(seconds: float) -> float | None:
+    return None if seconds == math.inf else seconds
+
+
+def _millis(at: datetime | None) -> int | None:
+    return None if at is None else millis_since_epoch(at)
+
+
+def _table(e: Engine) -> dict[type, Any]:
+    s = e.services
+    return dict([
+        runs.Start.handled_by(partial(_start, e)),
+        runs.List.handled_by(partial(_list, e)),
+        runs.Count.handled_by(lambda op: s.counts.count([*op.by], op.where)),
+        runs.Attention.handled_by(lambda op: s.counts.attention()),
+        runs.Changes.handled_by(lambda op: s.listing.changes(op.where, op.limit)),
+        runs.Stops.handled_by(lambda op: s.replays.stops(op.id, op.first, op.last, op.whole)),
+        runs.Show.handled_by(partial(_show, e)),
+        runs.Watch.handled_by(lambda op: s.lookup.watch(op.id)),
+        runs.History.handled_by(lambda op: s.histories.history(op.id, local=op.local, generation=op.generation)),
+        runs.Follow.handled_by(lambda op: s.histories.follow(op.id, op.generation, op.position)),
+        runs.Query.handled_by(lambda op: s.queries.query(op.run_id, op.query, consistent=op.consistent)),
+        runs.Signal.handled_by(lambda op: s.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by)),
+        runs.Update.handled_by(
+            lambda op: s.requests.update(op.run_id, op.update, op.payload, op.id, _limit(op.timeout), op.by)
+        ),
+        runs.Cancel.handled_by(lambda op: s.requests.cancel(op.id, op.reason, op.request, op.by)),
+        runs.Terminate.handled_by(lambda op: s.requests.terminate(op.id, op.reason, op.request, op.by)),
+        runs.Skip.handled_by(lambda op: s.requests.skip(op.id, op.step, op.reason, op.request, op.by)),
+        runs.Pause.handled_by(lambda op: s.requests.pause(op.id, op.reason, op.request, op.by)),
+        runs.Migrate.handled_by(lambda op: s.versions.migrate(op.run_id, op.version, op.other_undo)),
+        runs.Resume.handled_by(lambda op: s.requests.resume(op.id, op.request, op.by)),
+        runs.Retry.handled_by(lambda op: s.forking.retry(op.id, op.generation, op.new_keys, op.by)),
+        runs.Fork.handled_by(lambda op: s.forking.fork(op.id, op.position, op.new_id, op.version)),
+        runs.CompleteCallback.handled_by(lambda op: s.requests.complete_callback(op.token, op.value)),
+        runs.FailCallback.handled_by(
+            lambda op: s.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))
+        ),
+        runs.BeatCallback.handled_by(lambda op: s.requests.beat_callback(op.token)),
+
+        schedules.PutSchedule.handled_by(partial(_put_schedule, e)),
+        schedules.ShowSchedule.handled_by(lambda op: s.schedules.show(op.id)),
+        schedules.ListSchedules.handled_by(lambda op: s.schedules.all()),
+        schedules.DropSchedule.handled_by(lambda op: s.schedules.drop(op.id, op.revision)),
+        schedules.PauseSchedule.handled_by(lambda op: s.schedules.pause(op.id, op.reason, op.request)),
+        schedules.ResumeSchedule.handled_by(lambda op: s.schedules.resume(op.id, op.request)),
+        schedules.TriggerSchedule.handled_by(lambda op: s.schedules.trigger(op.id, _millis(op.at))),
+        schedules.BackfillSchedule.handled_by(partial(_backfill, e)),
+
+        definitions.Deploy.handled_by(lambda op: s.definitions.deploy_text(op.path, op.what)),
+        definitions.Amend.handled_by(partial(_amend, e)),
+        definitions.DeployAll.handled_by(
+            lambda op: s.definitions.deploy_all(
+                op.definitions, [*op.checked_against], op.by, op.note, op.signature, op.checks
+            )
+        ),
+        definitions.Missing.handled_by(lambda op: s.versions.missing(op.definitions)),
+        definitions.Definitions.handled_by(lambda op: e.definitions()),
+        definitions.Definition.handled_by(lambda op: s.definitions.find(op.name, op.version)),
+        definitions.Describe.handled_by(lambda op: s.replays.describe(op.name, op.version or None)),
+        definitions.SetVersion.handled_by(
+            lambda op: s.versions.stand(op.name, op.version, op.state, op.percent, op.by, op.note)
+        ),
+
+        cluster.Status.handled_by(lambda op: e.view()),
+        cluster.Nodes.handled_by(lambda op: e.nodes()),
+        cluster.RemoveNode.handled_by(partial(_remove_node, e)),
+        cluster.Queues.handled_by(lambda op: s.queues.all()),
+        cluster.PutQueue.handled_by(
+            lambda op: s.queues.set(Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key), op.request)
+        ),
+        cluster.FinishUpgrade.handled_by(lambda op: s.releases.finish()),
+        cluster.Backup.handled_by(lambda op: s.backups.stream()),
+        cluster.Metrics.handled_by(lambda op: e.metrics()),
+        cluster.AddToken.handled_by(
+            lambda op: s.access.add(op.digest, op.name, op.scopes, millis_of(as_span(op.expires)))
+        ),
+        cluster.Tokens.handled_by(lambda op: s.access.all()),
+        cluster.CheckToken.handled_by(lambda op: s.access.check(op.digest)),
+        cluster.RevokeToken.handled_by(lambda op: s.access.revoke(op.id, False)),
+        cluster.RevokeCertificate.handled_by(lambda op: s.access.revoke(op.serial, True)),
+    ])  # fmt: skip

@@ -1,0 +1,12 @@
+"""Everything that can be asked of a cluster, declared once as data: a module for each feature.
+
+Declarations do no I/O and import no service. `raftoral.runtime.handlers` executes them on a node, and the HTTP
+routes, OpenAPI, gRPC, scopes and the audit log are derived from them.
+"""
+
+from typing import Final
+
+from raftoral.runtime.operations import cluster, definitions, runs, schedules
+from raftoral.runtime.operations.base import declared_in
+
+OPERATIONS: Final = declared_in(runs, schedules, definitions, cluster)

@@ -1,0 +1,307 @@
+"""The types of the operations' arguments: what each accepts, and its form on the wire.
+
+A check returns the normal form of an argument, or raises `ValueError` or `UsageError` with the rest of a
+sentence that starts with the argument's name. What depends on the cluster's state is left to the handlers.
+"""
+
+import math
+import operator
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+
+from raftoral.codec import pack_message, pack_value, unpack_message
+from raftoral.convert import from_json, to_json, to_plain
+from raftoral.errors import CorruptionError, InvalidInput, UsageError
+from raftoral.replay.effects import Queue, as_span
+from raftoral.values import INT_MAX, format_span, millis_of, span_of
+
+ID_LENGTH_MAX: Final = 200
+NAME_LENGTH_MAX: Final = 1_000
+"""The longest name in a path: that of a child run."""
+QUERY_BYTES_MAX: Final = 12_000
+"""How large the attributes of a search may be; they have to fit into a URL."""
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+class Kind(NamedTuple):
+    """One type of argument.
+
+    ``check`` takes what a Python caller gives. ``write`` turns its result into the JSON type ``wire``, and
+    ``read`` turns that back and checks it; by default ``check`` does so too.
+    """
+
+    check: Callable[[Any], Any]
+    wire: Any = str
+    write: Callable[[Any], Any] = _same
+    read: Callable[[Any], Any] | None = None
+
+
+def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
+    """Return what ``check`` makes of an argument; `InvalidInput` with its ``name`` if it is invalid."""
+    try:
+        return check(value)
+    except ValueError as error:
+        raise InvalidInput(f"{name} {error}") from None
+    except UsageError as error:
+        kind = InvalidInput if type(error) is UsageError else type(error)
+        raise kind(f"{name}: {error}") from None
+    except RecursionError:
+        raise InvalidInput(f"{name} is nested too deeply, or contains itself") from None
+
+
+def expected(what: str, value: object) -> ValueError:
+    """Return the error of a check that got ``value``."""
+    return ValueError(f"must be {what}, not {value!r:.60}")
+
+
+def instance_of(kind: Any, what: str) -> Callable[[Any], Any]:
+    """Return a check that accepts the instances of a class as they are."""
+
+    def check(value: object) -> object:
+        if not isinstance(value, kind):
+            raise expected(what, value)
+        return value
+
+    return check
+
+
+# ------------------------------------------------------------------ strings
+def text(value: object) -> str:
+    """Check a string. What is stored as one is accepted too, such as a UUID or the member of an enum."""
+    plain = to_plain(value)
+    if not isinstance(plain, str):
+        raise expected("a string", value)
+    if not plain.isascii():
+        try:
+            plain.encode()
+        except UnicodeEncodeError:
+            raise expected("a string without lone surrogates", value) from None
+    return str.__str__(plain)
+
+
+def short(most: int) -> Callable[[Any], str]:
+    """Return a check for a string of at most so many characters."""
+
+    def check(value: object) -> str:
+        if len(found := text(value)) > most:
+            raise ValueError(f"may have {most:,} characters, not {len(found):,}")
+        return found
+
+    return check
+
+
+def name(value: object) -> str:
+    """Check a name that can be one segment of a path."""
+    found = text(value)
+    if found in ("", ".", "..") or len(found) > NAME_LENGTH_MAX or not found.isprintable():
+        raise expected(f"1 to {NAME_LENGTH_MAX:,} printable characters other than . and ..", value)
+    return found
+
+
+def key(value: object) -> str:
+    """Check a name that the caller chooses."""
+    found = text(value)
+    if "/" in found or not 0 < len(found) <= ID_LENGTH_MAX:
+        raise expected(f"1 to {ID_LENGTH_MAX} characters without '/'", value)
+    return found
+
+
+def _new_id(value: object) -> str:
+    return name(key(value))
+
+
+def _run_id(value: object) -> str:
+    return name(value) if "/" in text(value) else _new_id(value)
+
+
+def _request(value: object) -> str:
+    if not (found := short(ID_LENGTH_MAX)(value)):
+        raise ValueError("must not be empty; leave it out to have one generated")
+    return found
+
+
+def one_of(*known: str) -> Kind:
+    """Return the type of an argument that is one of some words."""
+
+    def check(value: object) -> str:
+        if (found := text(value)) not in known:
+            raise expected(f"one of {', '.join(known)}", found)
+        return found
+
+    return Kind(check)
+
+
+def list_of(item: Kind) -> Kind:
+    """Return the type of a list, for which any iterable but a string will do."""
+
+    def each(convert: Callable[[Any], Any]) -> Callable[[Any], list[Any]]:
+        def check(values: object) -> list[Any]:
+            if isinstance(values, str | bytes | Mapping) or not isinstance(values, Iterable):
+                raise expected("a list", values)
+            return [*map(convert, values)]
+
+        return check
+
+    return Kind(each(item.check), list[str], each(item.write), each(item.read or item.check))
+
+
+# ------------------------------------------------------------------ numbers and times
+def whole(least: int = 0, most: int = INT_MAX) -> Kind:
+    """Return the type of an integer in a range."""
+
+    def check(value: Any) -> int:
+        if isinstance(value, bool) or not hasattr(value, "__index__"):
+            raise expected("a whole number", value)
+        if not least <= (number := operator.index(value)) <= most:
+            shown = number if number.bit_length() < 100 else math.inf
+            raise ValueError(f"must be from {least} to {most:,}, not {shown}")
+        return int(number)
+
+    return Kind(check, int)
+
+
+def digits(value: str) -> int:
+    """Read an integer of a path or a query."""
+    if not (value.isascii() and value.isdecimal()) or len(value) > len(str(INT_MAX)):
+        raise expected("a whole number", value)
+    return int(value)
+
+
+def _flag(value: object) -> bool:
+    if not isinstance(value, int) or value not in (0, 1):
+        raise expected("True or False", value)
+    return bool(value)
+
+
+def seconds(value: object) -> float:
+    """Check a timeout. None is no limit, and one that has expired still allows for one look."""
+    if value is None:
+        return math.inf
+    if not isinstance(value, int | float) or value != value:
+        raise expected("a number of seconds, or None", value)
+    return math.inf if value > INT_MAX else float(max(value, 0.001))
+
+
+def _time(value: object) -> datetime:
+    found = value
+    if isinstance(value, str):
+        with suppress(ValueError):
+            found = datetime.fromisoformat(value)
+    if not isinstance(found, datetime) or found.utcoffset() is None:
+        raise expected("a time with a time zone, such as 2026-11-25T09:00:00Z", value)
+    return found
+
+
+def _duration(value: Any) -> timedelta:
+    if (millis := millis_of(as_span(value))) < 0:
+        raise ValueError("must not be negative")
+    return as_span(format_span(span_of(millis)))  # The text has a limit.
+
+
+# ------------------------------------------------------------------ the application's values
+def _value(value: object) -> object:
+    """Every value of the application passes here, on every path, and continues as a plain one."""
+    plain = to_plain(value)
+    pack_value(plain)
+    return plain
+
+
+def arguments_of(given: object) -> object:
+    """Return an input as a collection of arguments: a single number, string or the like goes into a list."""
+    if isinstance(given, dict | list | tuple):
+        return given
+    if given is None:
+        return {}
+    return given if isinstance(checked("input", to_plain, given), dict | list) else [given]
+
+
+def _input(value: object) -> object:
+    if not isinstance(plain := _value(value), dict | list):
+        raise expected("an object of the workflow's parameters, or a list in their order", value)
+    return plain
+
+
+def _fields(value: object) -> dict[str, Any]:
+    if not isinstance(value, Mapping):
+        raise expected("a JSON object or a mapping", value)
+    return {text(path): _value(each) for path, each in value.items()}
+
+
+def _attributes(value: object) -> dict[str, Any]:
+    if len(pack_message(cells := _fields(value), INT_MAX)) > QUERY_BYTES_MAX:
+        raise ValueError(f"may take {QUERY_BYTES_MAX:,} bytes")
+    return cells
+
+
+def _write_attributes(cells: dict[str, Any]) -> str:
+    """Write JSON, which every release reads, unless that would change a value: then packed bytes in base64."""
+    packed, json = pack_message(cells, INT_MAX), to_json(cells)
+    is_exact = pack_message(from_json(json), INT_MAX) == packed
+    return json.decode() if is_exact and len(json) < 1_000 else b64encode(packed, b"-_").decode()
+
+
+def _read_attributes(value: str) -> dict[str, Any]:
+    try:
+        return _attributes(unpack_message(b64decode(value, b"-_", validate=True)))
+    except (ValueError, CorruptionError):
+        return _attributes(from_json(value))
+
+
+def _queue(value: object) -> str:
+    return _new_id(value.name if isinstance(value, Queue) else value)
+
+
+# ------------------------------------------------------------------ the types
+TEXT: Final = Kind(text)
+NUMBER: Final = whole()
+REQUEST: Final = Kind(_request)
+MAIL_ID: Final = Kind(key)
+"""These two are generated if they are left out, so that a call can be sent again."""
+ACTOR: Final = Kind(lambda value: text(value))
+"""Who makes a change; a server puts the caller's own name in front."""
+AUTHOR: Final = Kind(lambda value: text(value))
+"""The same, but the caller's own name replaces it."""
+FILTER: Final = Kind(short(2_000))
+ATTRIBUTES: Final = Kind(_attributes, str, _write_attributes, _read_attributes)
+"""These two need the scope ``values`` if they name a cell."""
+
+DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_flag, bool)}
+
+
+class Wire(NamedTuple):
+    """The name of a field in a request, if it is not that of the Python argument.
+
+    Earlier releases reject unknown fields but ignore an unknown ``header``. Without a name it is not sent.
+    """
+
+    name: str
+    header: bool = False
+
+
+Name: TypeAlias = Annotated[str, Kind(name)]
+RunId: TypeAlias = Annotated[str, Kind(_run_id)]
+NewId: TypeAlias = Annotated[str, Kind(_new_id)]
+RequestId: TypeAlias = Annotated[str | None, REQUEST]
+MailId: TypeAlias = Annotated[str | None, MAIL_ID]
+Actor: TypeAlias = Annotated[str, ACTOR]
+Author: TypeAlias = Annotated[str, AUTHOR]
+Filter: TypeAlias = Annotated[str, FILTER]
+Attributes: TypeAlias = Annotated[Mapping[str, Any] | None, ATTRIBUTES]
+Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
+Time: TypeAlias = Annotated[datetime, Kind(_time, str, datetime.isoformat)]
+Duration: TypeAlias = Annotated[timedelta | str, Kind(_duration, str, format_span)]
+Timeout: TypeAlias = Annotated[
+    Any,
+    Kind(seconds, int, lambda s: math.ceil(s * 1000), lambda ms: NUMBER.check(ms) / 1000),
+    Wire("wait_ms"),
+]
+Payload: TypeAlias = Annotated[Any, Kind(_value, Any)]
+Input: TypeAlias = Annotated[Any, Kind(_input, Any)]
+Details: TypeAlias = Annotated[Any, Kind(_fields, dict[str, Any])]
+QueueName: TypeAlias = Annotated[Any, Kind(_queue)]

@@ -1,0 +1,171 @@
+"""The operations on workflow definitions and their versions."""
+
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any
+
+from raftoral.errors import CorruptionError
+from raftoral.runtime.operations import arguments, responses
+from raftoral.runtime.operations.arguments import Author, Kind, Name, Wire, list_of
+from raftoral.runtime.operations.base import Operation
+from raftoral.runtime.views import DefinitionView, WorkflowView
+
+if TYPE_CHECKING:
+    from raftoral.registry import definition as stored
+
+
+def _class() -> "type[stored.Definition]":
+    from raftoral.registry.definition import Definition  # Late: most commands do without it.
+
+    return Definition
+
+
+def _encoded(definition: "stored.Definition") -> str:
+    return b64encode(definition.encode()).decode()
+
+
+def _decoded(value: object) -> "stored.Definition":
+    try:
+        return _class().decode(b64decode(arguments.text(value), validate=True))
+    except (ValueError, CorruptionError):
+        raise ValueError("holds no stored definition in base64") from None
+
+
+def _from_hex(value: object) -> bytes:
+    try:
+        return bytes.fromhex(arguments.text(value))
+    except ValueError:
+        raise ValueError("must be written as hexadecimal digits") from None
+
+
+def _version(value: str) -> int | None:
+    return None if value == "newest" else int(arguments.NUMBER.check(arguments.digits(value)))
+
+
+_DEFINITION = Kind(
+    lambda value: arguments.instance_of(_class(), "a Definition")(value), str, _encoded, _decoded
+)
+_BYTES = arguments.instance_of(bytes | bytearray, "bytes")
+Signature = Annotated[bytes, Kind(lambda value: bytes(_BYTES(value)), str, bytes.hex, _from_hex)]
+Version = Annotated[
+    int | None, Kind(arguments.NUMBER.check, str, lambda n: "newest" if n is None else n, _version)
+]
+Strings = Annotated[Sequence[str], list_of(arguments.TEXT)]
+
+
+class _Deployment(Operation[list[DefinitionView]]):
+    def subject(self, response: responses.Definitions) -> str:
+        return ", ".join(f"{each.name}@{each.version}" for each in response.definitions)
+
+
+class Deploy(
+    _Deployment, route="POST /v1/definitions", scope="operate", response=responses.Definitions
+):
+    """Deploy every workflow of a `.rwf` source. Error messages show `path` as the name of its file."""
+
+    what: Annotated[str, Wire("source")]
+    path: str = "<text>"
+
+
+class Amend(
+    _Deployment, route="POST /v1/definitions/amend", scope="operate", response=responses.Definitions
+):
+    """Replace the code of a deployed version; check it against the histories of its runs first.
+
+    `definition` is in base64, and `instead_of` is the meaning hash of the code that it replaces. `signature`
+    (hexadecimal) is needed where nodes have a `deploy_key`.
+    """
+
+    definition: Annotated[Any, _DEFINITION]
+    instead_of: str
+    signature: Signature = b""
+
+
+class DeployAll(
+    _Deployment, route="POST /v1/definitions/all", scope="operate", response=responses.Definitions
+):
+    """Deploy several workflows (in base64), all or none.
+
+    `checked_against` is empty, or has for each the meaning hash of the version that new runs took when it was
+    checked. `by`, `note` and what the `checks` found for each are kept. `signature` (hexadecimal) is needed where
+    nodes have a `deploy_key`.
+    """
+
+    definitions: Annotated[Any, list_of(_DEFINITION)]
+    checked_against: Strings = []
+    by: Author = ""
+    note: str = ""
+    signature: Signature = b""
+    checks: Strings = []
+
+
+class Missing(
+    Operation[list[dict[int, str]]],
+    route="POST /v1/definitions/missing",
+    scope="operate",
+    response=responses.Missing,
+):
+    """Ask all nodes whether they could run workflows (in base64) that are not deployed yet."""
+
+    definitions: Annotated[Any, list_of(_DEFINITION)]
+
+    def response_of(self, result: list[dict[int, str]]) -> responses.Missing:
+        return responses.Missing([{str(n): why for n, why in each.items()} for each in result])
+
+    def result_of(self, response: responses.Missing) -> list[dict[int, str]]:
+        return [{int(n): why for n, why in each.items()} for each in response.missing]
+
+
+class Definitions(
+    Operation[list[DefinitionView]],
+    route="GET /v1/definitions",
+    scope="read",
+    response=responses.Definitions,
+):
+    """List the deployed versions."""
+
+
+class Definition(
+    Operation["stored.Definition"],
+    route="GET /v1/definitions/{name}/{version}",
+    scope="read",
+    response=responses.StoredDefinition,
+):
+    """Show a version with its source; `newest` is the one that new runs take."""
+
+    name: Name
+    version: Version = None
+
+    def response_of(self, result: "stored.Definition") -> responses.StoredDefinition:
+        return responses.StoredDefinition(
+            result.name, result.version, result.kind, result.source, _encoded(result)
+        )
+
+    def result_of(self, response: responses.StoredDefinition) -> "stored.Definition":
+        return _class().decode(b64decode(response.definition))
+
+
+class Describe(
+    Operation[WorkflowView], route="GET /v1/definitions/{name}/{version}/description", scope="read"
+):
+    """Describe a version: its source, errors, JSON schemas and picture."""
+
+    name: Name
+    version: Version = None
+    exact, slow = False, True
+
+
+class SetVersion(
+    Operation[None],
+    route="POST /v1/definitions/{name}/{version}",
+    scope="operate",
+    body="VersionRequest",
+):
+    """Make a version `active`, `retiring` or `removed`. `percent` of the new runs take an active one."""
+
+    name: Name
+    version: int
+    state: Annotated[str, arguments.one_of("active", "retiring", "removed")]
+    percent: int = 100
+    by: Author = ""
+    note: str = ""

@@ -1,0 +1,469 @@
+"""The operations on runs: start, inspect, send to, and control them."""
+
+from base64 import b64decode, b64encode
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from itertools import count
+from typing import Annotated, Any, Self, get_args
+
+from raftoral.errors import Forbidden, InvalidInput
+from raftoral.replay.effects.queues import PRIORITY, PRIORITY_LAST
+from raftoral.runtime import views
+from raftoral.runtime.operations import arguments, responses
+from raftoral.runtime.operations.arguments import (
+    Actor,
+    Attributes,
+    Details,
+    Filter,
+    Input,
+    Kind,
+    Limit,
+    MailId,
+    Name,
+    NewId,
+    Payload,
+    QueueName,
+    RequestId,
+    RunId,
+    Time,
+    Timeout,
+    Wire,
+    one_of,
+    whole,
+)
+from raftoral.runtime.operations.base import Operation, Perform, Stream
+from raftoral.runtime.views import HistoryView, RunView, Steps
+
+
+def _queue_key(value: object) -> str:
+    found = str(value) if type(value) is int else arguments.text(value)
+    if found and not arguments.key(found).isprintable():
+        raise arguments.expected("printable", value)
+    return found
+
+
+def _dimensions(value: Any) -> list[str]:
+    words = [value] if isinstance(value, str) else map(arguments.text, value)
+    known = one_of("status", "workflow", "version", "step")
+    return [known.check(each) for each in ",".join(words).replace(",", " ").split()]
+
+
+MailName = Annotated[str, Kind(lambda value: arguments.name(arguments.key(value)))]
+
+
+# ------------------------------------------------------------------ starting
+class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView):
+    """Start a run. `policy` says what happens if a run with this id exists.
+
+    `input` is an object of the workflow's parameters, or a list in their order. `policy` is `join`, `reject` or
+    `retry_failed`. Starts with the same `request` start one run. With `wait_ms` the response comes when the run
+    has ended, or after that time. In a `queue` the run waits for its turn; `key` is what the queue counts by, and
+    `priority` is from 1, which goes first, to 9.
+    """
+
+    workflow: Annotated[Name, Wire("name")]
+    input: Input = {}
+    id: NewId | None = None
+    version: int | None = None
+    policy: Annotated[str, one_of(*get_args(views.Policy))] = "join"
+    request: RequestId = None
+    timeout: Timeout = 0
+    queue: QueueName = None
+    key: Annotated[Any, Kind(_queue_key)] = ""
+    priority: Annotated[int, whole(1, PRIORITY_LAST)] = PRIORITY
+    # The input is the plain form of one object, and not the arguments themselves.
+    single: Annotated[bool, Wire("raftoral-single-input", header=True)] = False
+    # The caller's own workflow, which must be what is deployed; from another process `VERSION:MEANING_HASH`.
+    code: Annotated[Any, Kind(lambda value: value), Wire("")] = None
+    code_hash: Annotated[str, Wire("raftoral-code", header=True)] = ""
+
+    def with_ids(self, unique: Callable[[], str]) -> Self:
+        op = super().with_ids(unique)
+        return op if op.id else op.replace(id=f"{op.workflow.replace('/', '.')[:160]}-{unique()}")
+
+    def intercepted(self) -> tuple[str, str, str]:
+        return "start", self.id or "", self.workflow
+
+    async def respond(self, perform: Perform) -> RunView:
+        show = Show(await perform(self), local=True)
+        return await perform(show.replace(timeout=self.timeout))
+
+    def subject(self, response: RunView) -> str:
+        return response.id
+
+    def result_of(self, response: RunView) -> str:
+        return response.id
+
+
+# ------------------------------------------------------------------ inspecting
+class List(Operation[list[RunView]], route="GET /v1/runs", scope="read", response=responses.Runs):
+    """List runs, newest first.
+
+    after=ID returns the page that follows this run. attributes is a JSON object that maps the path of a
+    searchable cell to its value. where is a filter such as `error == "Timeout" or age > 2h`.
+    """
+
+    status: Annotated[str | None, one_of(*get_args(views.Status))] = None
+    name: Name | None = None
+    version: int | None = None
+    started_after: Time | None = None
+    started_before: Time | None = None
+    attributes: Attributes = {}
+    limit: Limit = 100
+    after: RunId | None = None
+    where: Filter = ""
+
+    def response_of(self, result: list[RunView]) -> responses.Runs:
+        return responses.Runs(result, result[-1].id if len(result) == self.limit else None)
+
+
+class Count(
+    Operation[list[views.CountView]],
+    route="GET /v1/counts",
+    scope="read",
+    response=responses.Counts,
+):
+    """Count runs by status, workflow, version or step (by=status,workflow). where is a filter."""
+
+    by: Annotated[Any, Kind(_dimensions, str, ",".join)] = ()
+    where: Filter = ""
+    slow = True
+
+
+class Attention(Operation[views.AttentionView], route="GET /v1/attention", scope="read"):
+    """List what needs a person, one row for each cause."""
+
+    slow = True
+
+
+class Changes(
+    Stream[list[RunView]], route="GET /v1/changes", scope="read", response=responses.Runs
+):
+    """Stream the newest runs that match a filter (event `runs`): now, and at most once a second if they change."""
+
+    where: Filter = ""
+    limit: Limit = 50
+    wait_ms: int | None = None
+    event = "runs"
+
+    def events_of(self, item: list[RunView]) -> Iterator[tuple[Any, str]]:
+        yield responses.Runs(item), ""
+
+    async def items_of(self, bodies: AsyncIterator[Any]) -> AsyncGenerator[list[RunView]]:
+        async for body in bodies:
+            yield body.runs
+
+
+class Stops(Operation[views.ReplayView], route="GET /v1/runs/{id}/stops", scope="read"):
+    """Replay a run: its places and values after the events first to last.
+
+    They count from 1, and are at most 200; the default is the newest. whole=1 does not shorten the values of the first.
+    """
+
+    id: RunId
+    first: int | None = None
+    last: int | None = None
+    whole: bool = False
+    exact, slow = False, True
+
+
+class Show(Operation[RunView], route="GET /v1/runs/{id}", scope="read"):
+    """Show a run.
+
+    With wait_ms the response comes when the run has ended (or_parked=1: or is parked), or after that time.
+    local=1 reads this node's own copy, which may be old.
+    """
+
+    id: RunId
+    timeout: Timeout = 0
+    or_parked: bool = False
+    local: bool = False
+
+    def is_final(self, response: RunView) -> bool:
+        return response.ended or (self.or_parked and response.blocked)
+
+
+class Watch(Stream[RunView], route="GET /v1/runs/{id}/watch", scope="read"):
+    """Stream the state of a run (event `run`), now and after each change, until the run has ended."""
+
+    id: RunId
+    wait_ms: int | None = None
+    event = "run"
+
+
+class History(
+    Operation[HistoryView],
+    route="GET /v1/runs/{id}/history",
+    scope="read",
+    response=responses.History,
+):
+    """Return the history of a run.
+
+    local=1 reads this node's own copy, which may be old. generation selects an earlier one, if the run was
+    started again or retried.
+    """
+
+    id: RunId
+    local: bool = False
+    generation: int | None = None
+    exact = False  # It may have more items than a packed list can, and its events are exact in JSON too.
+
+    def response_of(self, result: HistoryView) -> responses.History:
+        events = map(_event, count(), result.times, result.events)
+        return responses.History(
+            **{name: getattr(result, name) for name in _HEAD},
+            ir=b64encode(result.ir).decode(),
+            events=[responses.HistoryEvent(*each) for each in events],
+            stored=[b64encode(data).decode() for data in result.stored],
+        )
+
+    def result_of(self, response: responses.History) -> HistoryView:
+        return HistoryView(
+            **{name: getattr(response, name) for name in _HEAD},
+            ir=b64decode(response.ir),
+            events=[*map(_stored, response.events)],
+            times=[each.at for each in response.events],
+            stored=[*map(b64decode, response.stored)],
+        )
+
+
+_HEAD = ("run_id", "name", "version", "meaning_hash", "node", "sha256", "kind", "source")
+
+
+def _event(position: int, at: int, data: bytes) -> tuple[int, int, str, dict[str, Any], str, str]:
+    # Late, because clients do without them.
+    from raftoral.replay.history import decode
+    from raftoral.replay.wording import describe
+
+    event = decode(data)
+    kind = type(event).__name__
+    return position, at, kind, event._asdict(), describe(event), b64encode(data).decode()
+
+
+def _stored(event: responses.HistoryEvent) -> bytes:
+    if not event.bytes:
+        raise Forbidden("the events of a history need the scope values")
+    return b64decode(event.bytes)
+
+
+class Follow(
+    Stream[Steps], route="GET /v1/runs/{id}/events", scope="read", response=responses.StreamedEvent
+):
+    """Stream the history of a run (event `step`) until the run has ended.
+
+    Last-Event-ID, or generation and position, say where to start.
+    """
+
+    id: RunId
+    generation: int = 0
+    position: int = 0
+    wait_ms: int | None = None
+    event = "step"
+
+    def resumed(self, last_id: str) -> Self:
+        generation, _, position = last_id.partition(".")
+        try:
+            place = arguments.digits(generation), arguments.digits(position) + 1
+        except ValueError:
+            raise InvalidInput(
+                f"Last-Event-ID must be the id of an event, such as 0.7, not {last_id!r:.40}"
+            ) from None
+        return self.replace(generation=place[0], position=place[1])
+
+    def events_of(self, item: Steps) -> Iterator[tuple[Any, str]]:
+        for event in map(_event, count(item.position), item.times, item.events):
+            yield responses.StreamedEvent(*event, item.generation), f"{item.generation}.{event[0]}"
+
+    async def items_of(self, bodies: AsyncIterator[Any]) -> AsyncGenerator[Steps]:
+        generation, position = self.generation, self.position
+        async for body in bodies:
+            generation, position = body.generation, body.position + 1
+            yield Steps(generation, body.position, [_stored(body)], [body.at], complete=False)
+        yield Steps(generation, position, [], [], complete=True)
+
+
+class Query(
+    Operation[Any],
+    route="GET /v1/runs/{id}/queries/{name}",
+    scope="read values",
+    response=responses.QueryResult,
+):
+    """Run a query on the state of a run. consistent=1 includes every change before the request."""
+
+    run_id: RunId
+    query: Name
+    consistent: bool = False
+
+
+# ------------------------------------------------------------------ sending
+class Signal(Operation[None], route="POST /v1/runs/{id}/signals/{name}", scope="act"):
+    """Send a signal to a run. A signal that is sent again with the same id is ignored."""
+
+    run_id: RunId
+    signal: MailName
+    payload: Payload = None
+    id: MailId = None
+    by: Actor = ""
+
+    def intercepted(self) -> tuple[str, str, str]:
+        return "signal", self.run_id, self.signal
+
+
+class Update(
+    Operation[Any],
+    route="POST /v1/runs/{id}/updates/{name}",
+    scope="act",
+    response=responses.UpdateResult,
+):
+    """Send an update to a run and wait for its result, for at most `wait_ms`. The run handles the same id once."""
+
+    run_id: RunId
+    update: MailName
+    payload: Payload = None
+    id: MailId = None
+    timeout: Timeout = 25
+    by: Actor = ""
+
+    def intercepted(self) -> tuple[str, str, str]:
+        return "update", self.run_id, self.update
+
+    async def respond(self, perform: Perform) -> responses.UpdateResult:
+        try:
+            return responses.UpdateResult(True, await perform(self))
+        except TimeoutError:
+            return responses.UpdateResult(False)
+
+    def is_final(self, response: responses.UpdateResult) -> bool:
+        return response.answered
+
+    def result_of(self, response: responses.UpdateResult) -> Any:
+        if not response.answered:
+            raise TimeoutError(
+                f"run {self.run_id} has not answered update {self.id} within {self.timeout} s; "
+                "ask again with the same id"
+            )
+        return response.value
+
+
+# ------------------------------------------------------------------ controlling
+class Change(Operation[None]):
+    """The `reason` is recorded. Changes with the same `request` take effect once."""
+
+    id: RunId
+    reason: str = ""
+    request: RequestId = None
+    by: Actor = ""
+
+
+class Cancel(Change, route="POST /v1/runs/{id}/cancel", scope="operate", body="ReasonRequest"):
+    """Cancel a run: its workflow stops, and may clean up first."""
+
+
+class Terminate(
+    Change, route="POST /v1/runs/{id}/terminate", scope="operate", body="ReasonRequest"
+):
+    """Terminate a run at once, without cleaning up."""
+
+
+class Skip(Operation[None], route="POST /v1/runs/{id}/skip", scope="operate"):
+    """Skip a compensation that cannot succeed. The run continues as if it had completed.
+
+    `step` is its path, such as `undo/payment`. Changes with the same `request` take effect once.
+    """
+
+    id: RunId
+    step: str
+    reason: str = ""
+    request: RequestId = None
+    by: Actor = ""
+
+
+class Pause(Change, route="POST /v1/runs/{id}/pause", scope="operate", body="ReasonRequest"):
+    """Pause a run: it starts no new steps."""
+
+
+class Migrate(Operation[None], route="POST /v1/runs/{id}/migrate", scope="operate"):
+    """Migrate a live run to another version, if its history replays on it.
+
+    `other_undo` accepts that completed steps would be compensated differently.
+    """
+
+    run_id: RunId
+    version: int
+    other_undo: bool = False
+
+
+class Resume(Operation[None], route="POST /v1/runs/{id}/resume", scope="act"):
+    """Resume a paused run. Changes with the same `request` take effect once."""
+
+    id: RunId
+    request: RequestId = None
+    by: Actor = ""
+
+
+class Retry(
+    Operation[int], route="POST /v1/runs/{id}/retry", scope="act", response=responses.RetryResult
+):
+    """Retry a run that did not complete, from the step that failed.
+
+    `generation` is the one that failed; with it, sending the request again changes nothing. With `new_keys`
+    every step that is attempted again gets a new idempotency key.
+    """
+
+    id: RunId
+    generation: int | None = None
+    new_keys: bool = False
+    by: Actor = ""
+
+    async def repeatable(self, perform: Perform) -> Self:
+        if self.generation is not None:
+            return self
+        return self.replace(generation=(await perform(Show(self.id))).generation)
+
+
+class Fork(Operation[str], route="POST /v1/runs/{id}/fork", scope="operate", response=RunView):
+    """Start a new run with the first `position` events of this one, on the same or another version."""
+
+    id: RunId
+    position: Annotated[int, whole(1)]
+    new_id: Annotated[NewId | None, Wire("id")] = None
+    version: int | None = None
+
+    def with_ids(self, unique: Callable[[], str]) -> Self:
+        if self.new_id:
+            return self
+        return self.replace(new_id=f"{self.id.replace('/', '.')[:150]}-fork-{unique()}")
+
+    async def respond(self, perform: Perform) -> RunView:
+        return await perform(Show(await perform(self), local=True))
+
+    def result_of(self, response: RunView) -> str:
+        return response.id
+
+
+# ------------------------------------------------------------------ callbacks
+class CompleteCallback(
+    Operation[None], route="POST /v1/callbacks/complete", scope="act", body="CompleteRequest"
+):
+    """Complete the callback with this token; `value` is the result of its step."""
+
+    token: str
+    value: Payload = None
+
+
+class FailCallback(
+    Operation[None], route="POST /v1/callbacks/fail", scope="act", body="FailRequest"
+):
+    """Fail the callback with this token; the other fields are the error of its step."""
+
+    token: str
+    name: str
+    message: str = ""
+    details: Details = {}
+
+
+class BeatCallback(
+    Operation[None], route="POST /v1/callbacks/beat", scope="act", body="HeartbeatRequest"
+):
+    """Send a heartbeat for the callback with this token. The token is in the body because paths are logged."""
+
+    token: str

@@ -1,0 +1,125 @@
+"""The operations on schedules."""
+
+from datetime import UTC, datetime
+from typing import Annotated, Self, get_args
+
+from raftoral.errors import UnknownSchedule
+from raftoral.runtime.operations import responses
+from raftoral.runtime.operations.arguments import (
+    Duration,
+    Input,
+    Name,
+    NewId,
+    RequestId,
+    Time,
+    Wire,
+    one_of,
+)
+from raftoral.runtime.operations.base import Operation, Perform
+from raftoral.runtime.views import Overlap, ScheduleView
+
+
+class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope="operate"):
+    """Create or replace a schedule.
+
+    Times and durations are strings; see `raftoral.Node.put_schedule`. `catch_up` is `7d` by default. Without a
+    `version` each run uses the newest one.
+    """
+
+    id: NewId
+    workflow: Annotated[Name, Wire("name")]
+    when: str
+    input: Input = {}
+    version: int | None = None
+    zone: str = "UTC"
+    overlap: Annotated[Overlap, one_of(*get_args(Overlap))] = "skip"
+    start: Time | None = None
+    end: Time | None = None
+    catch_up: Duration | None = None
+
+
+class ShowSchedule(Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read"):
+    """Show a schedule."""
+
+    id: NewId
+
+
+class ListSchedules(
+    Operation[list[ScheduleView]],
+    route="GET /v1/schedules",
+    scope="read",
+    response=responses.Schedules,
+):
+    """List the schedules, by id."""
+
+
+class DropSchedule(Operation[None], route="DELETE /v1/schedules/{id}", scope="operate"):
+    """Delete a schedule, if it still has this revision. Its runs continue."""
+
+    id: NewId
+    revision: int | None = None
+
+    async def repeatable(self, perform: Perform) -> Self | None:
+        if self.revision is not None:
+            return self
+        try:
+            return self.replace(revision=(await perform(ShowSchedule(self.id))).revision)
+        except UnknownSchedule:
+            return None
+
+
+class PauseSchedule(
+    Operation[None], route="POST /v1/schedules/{id}/pause", scope="operate", body="ReasonRequest"
+):
+    """Pause a schedule: it starts no runs."""
+
+    id: NewId
+    reason: str = ""
+    request: RequestId = None
+    by: str = ""  # Accepted as for a run, but a schedule does not record it.
+
+
+class ResumeSchedule(
+    Operation[None], route="POST /v1/schedules/{id}/resume", scope="operate", body="ResumeRequest"
+):
+    """Resume a paused schedule, from now on."""
+
+    id: NewId
+    request: RequestId = None
+    by: str = ""
+
+
+class TriggerSchedule(
+    Operation[str],
+    route="POST /v1/schedules/{id}/trigger",
+    scope="operate",
+    response=responses.StartedRuns,
+    body="TriggerRequest",
+):
+    """Start a run of a schedule now. `at` is the time in its id; the same time starts one run only."""
+
+    id: NewId
+    at: Time | None = None
+
+    def response_of(self, result: str) -> responses.StartedRuns:
+        return responses.StartedRuns([result])
+
+    async def repeatable(self, perform: Perform) -> Self:
+        return self.replace(at=self.at or datetime.now(UTC))
+
+    def result_of(self, response: responses.StartedRuns) -> str:
+        return response.runs[0]
+
+
+class BackfillSchedule(
+    Operation[list[str]],
+    route="POST /v1/schedules/{id}/backfill",
+    scope="operate",
+    response=responses.StartedRuns,
+    body="BackfillRequest",
+):
+    """Start the runs that a schedule has from start to end, both included; at most 1,000."""
+
+    id: NewId
+    start: Time
+    end: Time
