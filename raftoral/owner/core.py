@@ -47,7 +47,7 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from raftoral.kv import Reader
@@ -330,6 +330,7 @@ class RunOwner:
         "_parking",
         "_parts",
         "_permits",
+        "_refusal",
         "_takers",
         "_taking",
         "_todo",
@@ -347,9 +348,19 @@ class RunOwner:
     )  # fmt: skip
 
     def __init__(
-        self, me: NodeId, run: Run, around: Surroundings, *, events_max: int = 1_000_000
+        self,
+        me: NodeId,
+        run: Run,
+        around: Surroundings,
+        *,
+        events_max: int = 1_000_000,
+        refusal: Callable[[ComputeWait], str] = lambda _wait: "",
     ) -> None:
-        """``events_max`` bounds one settlement: a test settles event by event."""
+        """``events_max`` bounds one settlement: a test settles event by event.
+
+        ``refusal`` returns why this process cannot start an attempt of a step; empty if it can.
+        """
+        self._refusal = refusal
         self.run = run
         self.replay: Replay | None = None
         self.opened: Opened | None = None
@@ -628,15 +639,22 @@ class RunOwner:
                 self._todo[path] = None
             return Ready(settle, self._flight.round, drop=drop) if settle or drop else NOTHING
         ready = self._advance(replay)
-        return self._pass_on(replay) if self._unable and ready is NOTHING else ready
+        return self._pass_on(replay, ready) if self._unable else ready
 
-    def _pass_on(self, replay: Replay) -> Ready:
+    def _pass_on(self, replay: Replay, ready: Ready) -> Ready:
         """Hand the run over for a step that this process cannot do, once all else has come to rest."""
         self._unable = {path: why for path, why in self._unable.items() if path in replay.waits}
-        if not self._unable or self._permits or not self.idle():
-            return NOTHING
+        if not self._unable or self._permits or self.held or not self.idle():
+            return ready
         self.leaving = True
-        return Ready(hand_over=next(iter(self._unable.values())))
+        return ready._replace(hand_over=next(iter(self._unable.values())))
+
+    def _is_unable(self, wait: Wait) -> bool:
+        """Return whether this process cannot do a step; asked before anything is recorded or queued for it."""
+        assert isinstance(wait, ComputeWait)
+        if wait.path not in self._unable and (why := self._refusal(wait)):
+            self._unable[wait.path] = why
+        return wait.path in self._unable
 
     def _advance(self, replay: Replay) -> Ready:
         """Return what to do for a run whose code can continue here."""
@@ -766,7 +784,7 @@ class RunOwner:
         match decision:
             case deciding.Begin() | deciding.Enqueue() | deciding.Settle(AttemptClaimed()) if (
                 self.held and path not in self._claimed
-            ) or path in self._unable:
+            ) or self._is_unable(wait):
                 pass  # The next owner begins it; but what this one claimed no other may begin.
             case deciding.Settle(_, takes=True):
                 self._takers[path] = None
@@ -995,7 +1013,7 @@ class RunOwner:
         """Return whether its generators may be dropped: it only waits for time or for others."""
         if self.leaving or self._attempts or self._answers or self._flight or self._takers:
             return False
-        if queued.waits(self.run):
+        if queued.waits(self.run) or not self.run.owner:
             return True
         if self.replay is None:
             return bool(self.stuck or self.missing)

@@ -15,6 +15,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import reduce
+from operator import or_
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import has_fields, hints_of, is_text, result_type, signature_of, type_text
@@ -41,6 +43,7 @@ _PLAIN: Final[dict[str, tuple[type, ...]]] = {
     "timestamp": (datetime,),
     "money": (Money,),
 }
+_MISMATCHES: Final = ("RWF0702", "RWF0703")
 _LISTS: Final = (list, Sequence, Iterable, Collection)
 _ANY: Final = (Any, object, inspect.Parameter.empty)
 
@@ -74,6 +77,17 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
             help_ = "change the function's annotation, or what the activity is declared to give"
             found.append(Breach("RWF0703", name, message, help_))
     return found
+
+
+def mismatch(unit: Unit, registry: Registry) -> str:
+    """Return the errors in the signatures of the activities that an application has, in one line."""
+    found = [one for one in breaches(unit, registry) if one.code in _MISMATCHES and not one.warning]
+    return "; ".join(f"{one.message}: {one.help} [{one.code}]" for one in found[:3])
+
+
+def is_mismatch(reason: str) -> bool:
+    """Return whether a node's reason for not running a workflow includes a `mismatch`."""
+    return any(f"[{code}]" in reason for code in _MISMATCHES)
 
 
 def broken(found: Read, source: Source, registry: Registry) -> tuple[Diagnostic, ...]:
@@ -139,7 +153,7 @@ def _parameters(name: str, params: list[Any], function: Any) -> Iterator[Breach]
         taken_as = hints.get(place.name, Any)
         if not _takes(kind, taken_as):
             message = f"`{name}` is handed {given} as {boundary.show(kind)}, and its function takes {type_text(taken_as)}"
-            yield Breach("RWF0702", name, message, "change one of the two")
+            yield Breach("RWF0702", name, message, _advice(kind))
         elif _is_record(kind, taken_as):
             message = (
                 f"`{name}` is handed {given} as maps, and its function takes {type_text(taken_as)}"
@@ -152,6 +166,19 @@ def _parameters(name: str, params: list[Any], function: Any) -> Iterator[Breach]
         message = f"the parameters of `{name}` have another order in its function"
         note = f"declared {', '.join(names)}; the function takes {', '.join(places_named)}"
         yield Breach("RWF0702", name, message, note)
+
+
+def _advice(kind: list[Any]) -> str:
+    """Return what to do about a parameter of the wrong type, with the class that would arrive."""
+    while kind[0] in ("optional", "list", "map"):
+        kind = kind[1]
+    if kind[0] not in _PLAIN:
+        return "change one of the two"
+    arrives = _PLAIN[kind[0]][0]
+    module = {"builtins": "", Money.__module__: "raftoral."}.get(
+        arrives.__module__, f"{arrives.__module__}."
+    )
+    return f"change one of the two; {kind[0]} arrives as `{module}{arrives.__name__}`"
 
 
 def _takes(kind: list[Any], annotation: Any) -> bool:
@@ -248,11 +275,23 @@ def _record(fields: dict[str, list[Any]], kind: Any) -> str:
 # ------------------------------------------------------------------ annotations
 def _required(annotation: Any) -> tuple[Any, bool]:
     """Return the type without None (a tuple of several), and whether None is one of them."""
+    annotation = _underlying(annotation)
     if typing.get_origin(annotation) not in (typing.Union, types.UnionType):
         return annotation, annotation is type(None)
-    parts = [part for part in typing.get_args(annotation) if part is not type(None)]
+    parts = [_underlying(part) for part in typing.get_args(annotation) if part is not type(None)]
     maybe = len(parts) < len(typing.get_args(annotation))
     return (parts[0] if len(parts) == 1 else tuple(parts)), maybe
+
+
+def _underlying(annotation: Any) -> Any:
+    """Return the type that the values of a `NewType`, a `Literal` or a ``type`` alias have at run time."""
+    if isinstance(annotation, typing.NewType):
+        return _underlying(annotation.__supertype__)
+    if type(annotation).__name__ == "TypeAliasType":
+        return _underlying(annotation.__value__)
+    if typing.get_origin(annotation) is typing.Literal:
+        return reduce(or_, map(type, typing.get_args(annotation)))
+    return annotation
 
 
 def _parts(annotation: Any) -> tuple[Any, tuple[Any, ...]]:

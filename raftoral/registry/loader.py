@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery
 from raftoral.lang import compile as language
+from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, changes, python_definition
 from raftoral.registry.python import python_input, start_python
 from raftoral.registry.schemas import Schemas, schemas_of
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects.queues import Place, Queue
     from raftoral.replay.history import RunStarted
     from raftoral.replay.interpreter import Begin, Body
+    from raftoral.replay.waits import ComputeWait
     from raftoral.values import Value
 
 
@@ -37,6 +39,21 @@ class Loader:
             activity = self._registry.activities.get(effect.call.activity)
             return None if activity is None else activity.place
         return place
+
+    def refusal(self, wait: ComputeWait) -> str:
+        """Return why this application cannot start an attempt of a step; empty if it can."""
+        call = wait.effect.call
+        why = calls.obstacle(self._registry, call)
+        return why and calls.refusal(call.activity, wait.path, why)
+
+    def breaches(self, definition: Definition) -> str:
+        """Return how the signatures of this application break what a `.rwf` definition declares; empty if not."""
+        if definition.kind != "rwf":
+            return ""
+        from raftoral.lang.verify import decode
+        from raftoral.registry import contracts
+
+        return contracts.mismatch(decode(definition.ir), self._registry)
 
     def queues(self) -> list[Queue]:
         """Return the queues that the application declares."""

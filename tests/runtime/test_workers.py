@@ -135,23 +135,46 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
 
 
 def test_whatever_ends_a_call_in_a_process_is_a_failure_of_that_name() -> None:
-    """An exception, an exit, a result that cannot be stored, a function that is not found."""
-    gone = Activity("gone", Hidden.moved, process=True)
+    """An exception, an exit, a result that cannot be stored."""
 
     @workflow("w", version=1)
     def w() -> Flow[list[str]]:
         seen = []
-        for step in (
-            *(Compute(kind, refuse, kind) for kind in ("raise", "leave", "set")),
-            Compute("gone", gone),
-        ):
+        for kind in ("raise", "leave", "set"):
             try:
-                yield from step
+                yield from Compute(kind, refuse, kind)
             except WorkflowFailed as error:
                 seen.append(error.name)
         return seen
 
-    assert run_alone(w).value == ["ValueError", "SystemExit", "BadResult", "NotImportable"]
+    assert run_alone(w).value == ["ValueError", "SystemExit", "BadResult"]
+
+
+@pytest.mark.parametrize("once", [False, True])
+def test_a_function_that_no_worker_can_import_parks_its_run(
+    once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing of it has run, so also a step that may be attempted once only still has that attempt."""
+    gone = Activity("gone", Hidden.moved, process=True)
+
+    @workflow("w", version=1)
+    def w(once: bool) -> Flow[int]:
+        step = Compute("gone", gone)
+        return (yield from (step.at_most_once() if once else step))
+
+    async def story() -> None:
+        async with cluster(registry(w)) as made:
+            made.start("r", w, once=once)
+            await made.until(lambda: made.find("r").status == "parked")
+            assert "activity gone (step `gone`) cannot be imported" in made.find("r").reason
+            assert once or len(events(made, "r")) == 1
+            monkeypatch.setattr(Hidden.moved, "__qualname__", "Hidden.moved")
+            made.members[0].restart(made)
+            made.publish(made.members[0])
+            await made.ended("r")
+            assert end(made, "r") == RunEnded("completed", 1)
+
+    asyncio.run(story())
 
 
 def test_what_no_other_process_can_import_is_refused_at_once() -> None:

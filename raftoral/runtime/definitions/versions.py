@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from raftoral.errors import DefinitionRefused, RunEnded, Unavailable
+from raftoral.errors import DefinitionRefused, RunConflict, RunEnded, Unavailable, UnknownDefinition
 from raftoral.ids import MANAGEMENT, Index, NodeId, RunId
 from raftoral.machines import runs
 from raftoral.machines.commands import SetStanding
@@ -19,7 +20,7 @@ from raftoral.registry import catalog
 from raftoral.registry.definition import Definition
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from raftoral.ids import GroupId
     from raftoral.registry.loader import Loader
@@ -56,38 +57,55 @@ class Versions:
         routing.serve("definition.missing", self._serve_missing)
         routing.serve("definition.gaps", self._serve_gaps)
         routing.serve("run.migrate", self._serve_migrate)
+        definitions.ask_nodes = self.missing
         self._gaps: tuple[int, list[str]] = -1, []
 
     async def migrate(self, run_id: str, version: int, other_undo: bool = False) -> None:
         """Let a live run go on with another version; its owner compares that with the history.
 
-        Raises `RunConflict` if it does not fit, and `Unavailable` if a step of the run was under way for as
-        long as a request may take.
+        For a run without an owner any member does that has the new code; the old code is not needed. Raises
+        `RunConflict` if it does not fit, and `Unavailable` if a step of the run stays under way.
         """
         now = asyncio.get_running_loop().time
-        until = now() + self._routing.timeout_s
+        # Soon enough that the caller gets the reason, and not a timeout of its own.
+        until = now() + self._routing.timeout_s / 2
         while True:
             run = await self._lookup.show(run_id)
             if run.ended:
                 raise RunEnded(f"run {run_id} has ended: it is {run.status}")
             if run.version == version:
                 return
-            owner = NodeId(run.owner or self._routing.node)
+            body: list[Value] = [run_id, version, other_undo]
+            here = partial(self._serve_migrate, run_id, version, other_undo)
             try:
-                if owner == self._routing.node:
-                    await self._serve_migrate(run_id, version, other_undo)
+                if not run.owner:
+                    group = self._routing.group_of(RunId(run_id))
+                    await self._definitions.find(run.name, version)
+                    await self._on_any_member(group, here, body)
+                elif run.owner == self._routing.node:
+                    await here()
                 else:
-                    await self._routing.call(owner, "run.migrate", [run_id, version, other_undo])
+                    await self._routing.call(NodeId(run.owner), "run.migrate", body)
             except Unavailable:
                 if now() > until:
                     raise
                 await asyncio.sleep(AGAIN_S)
+
+    async def _on_any_member(
+        self, group: GroupId, here: Callable[[], Awaitable[Value]], body: list[Value]
+    ) -> None:
+        try:
+            await self._routing.ask_with_code(group, here, "run.migrate", body)
+        except UnknownDefinition as error:
+            raise RunConflict(f"run {body[0]} stays on its version: {error}") from None
 
     async def _serve_migrate(self, run_id: str, version: int, other_undo: bool) -> Value:
         group = self._routing.group_of(runs.check_known_id(run_id))
         self._routing.check_here([group])
         run = await self._lookup.find(group, RunId(run_id))
         definition = await self._definitions.find(run.name, version)
+        if not run.owner and (missing := self._loader.missing(definition)):
+            raise UnknownDefinition(missing)  # Another member may have it.
         index = Index(self._routing.applied(MANAGEMENT))
         self._routing.check_here([group])  # It may have moved meanwhile.
         await self._executors[group].migrate(run.id, definition, index, other_undo=other_undo)
@@ -121,7 +139,9 @@ class Versions:
         return [*self._gaps[1]]
 
     async def _serve_missing(self, encoded: list[Value]) -> Value:
-        return [self._loader.missing(Definition.decode(cast("bytes", each))) for each in encoded]
+        definitions = [Definition.decode(cast("bytes", each)) for each in encoded]
+        reasons = [(self._loader.missing(one), self._loader.breaches(one)) for one in definitions]
+        return ["; ".join(filter(None, both)) for both in reasons]
 
     async def stand(
         self, name: str, version: int, state: str, percent: int, by: str, note: str

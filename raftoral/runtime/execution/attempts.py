@@ -22,9 +22,9 @@ from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
-from raftoral.errors import WorkflowFailed
 from raftoral.owner import deciding
 from raftoral.owner.core import StepRefused
+from raftoral.registry.calls import refusal
 from raftoral.registry.interceptors import Attempting, attempting, intercepted
 from raftoral.replay.context import ActivityContext, attempt_context, for_next_attempt
 from raftoral.replay.failures import as_error, raised
@@ -66,8 +66,8 @@ class Outcome(NamedTuple):
 CANCELLED: Final = Outcome(False, deciding.STOPPED)
 
 Done: TypeAlias = "Callable[[Sequence[tuple[Attempt, Outcome | None]]], None]"
-"""Called, in the node's loop, with attempts that ended. None says that the application stops: it is
-neither a success nor a failure."""
+"""Called, in the node's loop, with attempts that ended. None is neither a success nor a failure: the
+application stops, or the attempt has a ``refusal``."""
 
 
 Parts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
@@ -231,11 +231,7 @@ class Attempts:
     def _begin(self, attempt: Attempt, parts: Parts) -> None:
         call = attempt.effect.call
         function, process = self._registry.implementation(call)
-        if function is None:
-            message = f"this node has no activity {call.activity!r}"
-            if call.unbound or call.activity in self._registry.activities:
-                message += "; register the method of an object: Registry(activities=[shop.price])"
-            raise WorkflowFailed("UnknownActivity", message)
+        assert function is not None, "the owner starts no attempt of an activity that is not here"
         if process:
             self._in_process(attempt, function)
             return
@@ -267,7 +263,15 @@ class Attempts:
                 error.add_note(job.trace)
             self._back.send((attempt, Outcome(ok, value, error)))
 
-        job = attempt.job = Job(request, context.pulse, begun, done)
+        def refused(why: str) -> None:
+            attempt.refusal = StepRefused(context.path, refusal(call.activity, context.path, why))
+            about = attempt.variables[attempting]._asdict()
+            log.warning(
+                "run %s: %s\n%s", context.run_id, attempt.refusal.reason, job.trace, extra=about
+            )
+            self._back.send((attempt, None))
+
+        job = attempt.job = Job(request, context.pulse, begun, done, refused)
         self._workers.run(attempt.job)
 
     # -------------------------------------------------------------- parts of its work

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftoral.machines.base import Result
+    from raftoral.machines.runs import Run
     from raftoral.owner.core import RunOwner
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
@@ -133,6 +134,10 @@ class Driver:
         self._attempted = attempted
         self._settlements: list[tuple[Live, Settle, int]] = []
         self._unaware: dict[RunId, None] = {}
+        self.passed_on: set[RunId] = set()
+        """The runs that came here because others refused them, and of which no step has ended since."""
+        self.to_adopt: dict[RunId, Run] = {}
+        """The runs without an owner that this node is to ask for."""
         self.leaves = False
         """Whether this node is to leave or to stop, so that it begins no attempts."""
         self.closed = False
@@ -168,7 +173,29 @@ class Driver:
         if ready.park is not None:
             self._park(live, ready.park)
         if ready.hand_over:
-            self.hand_over(live, NOBODY, ready.hand_over, lacks=bool(live.core.missing))
+            self.hand_over(
+                live, self._next_owner(live), ready.hand_over, lacks=bool(live.core.missing)
+            )
+
+    def _next_owner(self, live: Live) -> NodeId:
+        """Return who gets a run that cannot continue here; `NOBODY` for a member that has not refused it.
+
+        Those that refused an earlier step may be able to do this one. A hand-over to this very node
+        makes the group forget them, and the round starts again.
+        """
+        core = live.core
+        is_step = not (core.stuck or core.missing)
+        outdated = core.run.refused and live.id not in self.passed_on
+        return core.run.owner if is_step and outdated else NOBODY
+
+    def adopt(self, run: Run, me: NodeId) -> None:
+        """Try to get a run that has no owner: something has changed that may let it continue."""
+
+        def tell(answer: Result | RaftoralError) -> None:
+            if isinstance(answer, RaftoralError):
+                self.to_adopt[run.id] = run
+
+        self._port.submit(HandOver(run.id, run.epoch, "", me).encode(), tell)
 
     def _ready(self, live: Live) -> Ready:
         live.core.held = self.leaves

@@ -32,8 +32,10 @@ from raftoral.machines.placement import home_of
 from raftoral.owner.core import Committed, MailArrived, OwnerChanged, Parked, RunOwner, TimeReached
 from raftoral.replay.history import (
     ActivityEnded,
+    CancelRequested,
     Logged,
     RunStarted,
+    StepSkipped,
     decode,
     is_kind,
     is_log,
@@ -109,6 +111,10 @@ def _asleep(owner: NodeId, waiting_for: str = "", spots: tuple[Spot, ...] = ()) 
     return Asleep(owner, waiting_for, spots)
 
 
+def _is_way_out(event: bytes) -> bool:
+    return is_kind(event, CancelRequested) or is_kind(event, StepSkipped)
+
+
 def _about(run: Run) -> dict[str, str]:
     """Return the fields of a log record about a run."""
     return {"run": run.id, "workflow": run.name}
@@ -135,6 +141,7 @@ class Executor:
         self._node = node
         self._port = port
         self._loader = loader
+        self._refusal = loader.refusal
         self._tally = attempts.tally
         self._watchdog = watchdog
         self.generators_max = generators_max
@@ -291,12 +298,14 @@ class Executor:
         del self.asleep[run_id]
         if run.encrypted:
             return self._awaken_encrypted(run)
-        live = self.live[run_id] = Live(run_id, RunOwner(self._node, run, self._around))
+        live = self.live[run_id] = Live(
+            run_id, RunOwner(self._node, run, self._around, refusal=self._refusal)
+        )
         self._build(live)
         return live
 
     def _awaken_encrypted(self, run: Run) -> Live:
-        core = RunOwner(self._node, run, self._around, events_max=EVENTS_MAX)
+        core = RunOwner(self._node, run, self._around, events_max=EVENTS_MAX, refusal=self._refusal)
         live = self.live[run.id] = Live(run.id, core)
         try:
             sealer = self._port.sealer()
@@ -480,6 +489,8 @@ class Executor:
                     self._signalled(run_id, name)
                 case execution.Regenerated(run):
                     self._regenerated(run)
+                    if not run.owner:
+                        self._driver.adopt(run, self._node)  # It has other code now.
                 case execution.Warned(run_id, text):
                     if self._owner_of(run_id) == self._node:
                         log.warning("run %s: %s", run_id, text, extra={"run": run_id})
@@ -517,11 +528,16 @@ class Executor:
     def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
         if run.owner == self._node:
             self._write_log(run, events)
-            self._tally.steps[run.name] += sum([is_kind(data, ActivityEnded) for data in events])
+            if steps := sum([is_kind(data, ActivityEnded) for data in events]):
+                self._tally.steps[run.name] += steps
+                self._driver.passed_on.discard(run.id)
             if not run.live:
                 self._tally.ended[run.name, run.status] += 1
+        elif run.live and not run.owner and any(map(_is_way_out, events)):
+            self._driver.adopt(run, self._node)  # It may not need the step that it is parked for.
         live = self.live.get(run.id)
         if not run.live:
+            self._driver.passed_on.discard(run.id)
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
             self._cut.pop(run.id, None)
@@ -551,6 +567,10 @@ class Executor:
 
     def _owner_changed(self, run: Run, lost: NodeId) -> None:
         self._agenda.add_backlog((run.id,))
+        if run.owner == self._node and run.refused:
+            self._driver.passed_on.add(run.id)
+        else:
+            self._driver.passed_on.discard(run.id)
         if not run.owner:
             log.warning("run %s is parked: %s", run.id, run.reason, extra=_about(run))
         if (asleep := self.asleep.get(run.id)) is not None:
@@ -565,6 +585,7 @@ class Executor:
             self._regenerated(run)
             return
         live.give_up_attempts()
+        live.cut = False  # The group has counted that.
         live.core.step(OwnerChanged(run))
 
     def _parked(self, run: Run) -> None:
@@ -727,6 +748,8 @@ class Executor:
         self._grow_up()
         self._note_heartbeats()
         self._ring()
+        for run_id in [*self._driver.to_adopt]:
+            self._driver.adopt(self._driver.to_adopt.pop(run_id), self._node)
         if self._published:
             self._send_away_if_it_leaves(runs.members_up(self._port.reader))
         if self._driver.leaves:
@@ -764,7 +787,7 @@ class Executor:
     def migrate(
         self, run_id: RunId, definition: Definition, index: Index, *, other_undo: bool
     ) -> Future[None]:
-        """Let a run that this node owns go on with another version, if that repeats its history.
+        """Let a run that this node owns, or none does, go on with another version that repeats its history.
 
         ``index`` is the one of group 0 that knew the definition, and ``other_undo`` accepts that completed
         steps would be undone in another way. Raises `RunConflict` if the code does not
@@ -779,8 +802,11 @@ class Executor:
         lags = live.vault is not None and (
             live.vault.busy or not (live.core.replay or live.core.stuck or live.core.slow)
         )
-        if lags or run.owner != self._node or not self._published or not live.core.idle():
-            raise Unavailable(f"something of run {run_id} is under way; try again")
+        is_free = not run.owner or (run.owner == self._node and live.core.idle())
+        if lags or not self._published or not is_free:
+            raise Unavailable(
+                f"run {run_id} stays on version {run.version}: a step of it is under way; try again"
+            )
         unfit = self._unfit(live, definition, other_undo=other_undo)
         if unfit:
             raise RunConflict(f"run {run_id} does not fit {definition}").quoting(unfit)

@@ -22,13 +22,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import pack, unpack, unpack_record
 from raftoral.convert import from_plain, hints_of, signature_of
-from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.ids import Epoch, RunId
+from raftoral.registry.calls import unbound
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
 from raftoral.replay.effects import Activity
 from raftoral.replay.failures import raised
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
+from raftoral.replay.text import visible
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.results import RemoteResults
 from raftoral.runtime.execution.workers import LENGTH, MAIN, framed
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
 
 TRACE_BYTES_MAX = 16 * 1024
 """How much of a traceback, its end, the node gets for its log."""
+
+
+class _Refused(Exception):
+    """The activity cannot be called in this process, so nothing of it has run."""
 
 
 class RemotePulse(Pulse):
@@ -134,13 +139,18 @@ class Worker:
         token = attempt_context.set(context)
         try:
             function = _find(*place)
-            args, kwargs = _typed(function, *cast("list[Any]", unpack(arguments)))
+            args, kwargs = cast("list[Any]", unpack(arguments))
+            _check_binds(function, args, kwargs)
+            args, kwargs = _typed(function, args, kwargs)
             call = partial(function, *args, **kwargs)
             value = django_support.like_a_request(call)() if django_support.in_use() else call()
             ok, data = True, result_bytes(name, function if typed else None, value)
         except BaseException as error:
             trace = "".join(format_exception(error)).encode("utf-8", "replace")
             self._send(framed("trace", trace[-TRACE_BYTES_MAX:]))
+            if isinstance(error, _Refused):
+                self._send(framed("refused", visible(str(error))[:1000]))
+                return
             failure: Any = raised(error)
             ok, data = False, pack(failure, bytes_max=EVENT_BYTES_MAX)
         finally:
@@ -149,18 +159,27 @@ class Worker:
 
 
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
-    """Return the function of an activity; `WorkflowFailed` if it is not to be found here."""
+    """Return the function of an activity; `_Refused` if it is not to be found here."""
     try:
         django_support.set_up()
         found: Any = _main(file) if module == "__main__" else importlib.import_module(module)
         for part in qualname.split("."):
             found = getattr(found, part)
-    except (ImportError, AttributeError, OSError, UsageError) as error:
-        raise WorkflowFailed(
-            "NotImportable", f"another process cannot import {module}.{qualname}: {error}"
+    except (Exception, SystemExit) as error:
+        why = f"{type(error).__name__}: {error}"
+        raise _Refused(
+            f"cannot be imported as {module}.{qualname} in a worker process: {why}"
         ) from error
     function: Callable[..., Any] = found.function if isinstance(found, Activity) else found
     return function
+
+
+def _check_binds(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Refuse a call that the node's function takes and this one does not: the files have changed since."""
+    if why := unbound(function, len(args), kwargs):
+        raise _Refused(why)
 
 
 def _main(file: str) -> ModuleType:

@@ -52,10 +52,12 @@ def framed(*record: object) -> bytes:
 class Job:
     """One attempt for a worker; ``done`` is called once, unless it is cancelled.
 
+    ``refused`` is called instead, with the reason, if the worker cannot call the function.
+
     ``trace`` is the traceback of what it raised, as text.
     """
 
-    __slots__ = ("begun", "done", "pulse", "request", "trace", "worker")
+    __slots__ = ("begun", "done", "pulse", "refused", "request", "trace", "worker")
 
     def __init__(
         self,
@@ -63,11 +65,13 @@ class Job:
         pulse: Pulse,
         begun: Callable[[], None],
         done: Callable[[bool, Value], None],
+        refused: Callable[[str], None],
     ) -> None:
         self.request = request
         self.pulse = pulse
         self.begun = begun
         self.done = done
+        self.refused = refused
         self.trace = ""
         self.worker: _Worker | None = None
 
@@ -276,14 +280,16 @@ class _Worker(asyncio.Protocol):
             if self.job is not None:
                 self.job.trace = fields[0].decode("utf-8", "replace")
             return
-        if kind == "done":
-            ok, data = fields
+        if kind in ("done", "refused") and self.job is not None:
             job, self.job = self.job, None
-            if job is not None:
-                job.worker = None
-                job.done(bool(ok), unpack(data))
+            job.worker = None
+            if kind == "refused":
+                job.refused(fields[0])
+            else:
+                job.done(bool(fields[0]), unpack(fields[1]))
         self.ready = True
-        self._idle = self._loop.call_later(IDLE_S, self.retire)
+        # One that has refused keeps the code that it has imported; the next one reads the files again.
+        self._idle = self._loop.call_later(0.1 if kind == "refused" else IDLE_S, self.retire)
         self._workers.free(self)
 
     async def _respond(self, job: Job, data: bytes, function: str | None) -> None:

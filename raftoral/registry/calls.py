@@ -1,0 +1,66 @@
+"""Whether this application can make a call at all. What it cannot is a fault of the deployment, not of the step."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any
+
+from raftoral.convert import signature_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.registry.app import Registry
+    from raftoral.replay.effects import Invocation
+
+
+def obstacle(registry: Registry, call: Invocation) -> str:
+    """Return why an activity cannot be called here, to follow its name; empty if it can."""
+    function, _ = registry.implementation(call)
+    if function is None:
+        if call.unbound or call.activity in registry.activities:
+            return "needs an object. Register its bound method: Registry(activities=[shop.price])"
+        return "is not registered. Add it to the node's Registry"
+    return unbound(function, len(call.args), (name for name, _ in call.kwargs))
+
+
+def unbound(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
+    """Return why a function takes no such arguments, like `obstacle`: ``count`` by position, and ``names``."""
+    check = _cached if isinstance(function, FunctionType | MethodType) else _unbound
+    return check(function, count, tuple(names))
+
+
+def _unbound(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
+    try:
+        # Not the wrapped function's signature: a decorator may add arguments.
+        signature = signature_of(_bare(function), follow_wrapped=False)
+    except (TypeError, ValueError):
+        return ""  # It has none to look at, so only the call can tell.
+    try:
+        signature.bind(*[None] * count, **dict.fromkeys(names))
+    except TypeError as error:
+        return (
+            f"does not take the arguments of this call: {error}. Keep the signature compatible while "
+            "runs need it, for example with a default"
+        )
+    return ""
+
+
+_cached = lru_cache(1024)(_unbound)
+
+
+def _bare(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function without the ``__signature__`` that a decorator advertises: its code decides."""
+    if isinstance(function, MethodType):
+        return MethodType(_bare(function.__func__), function.__self__)
+    if not isinstance(function, FunctionType):
+        return function
+    bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+    bare.__kwdefaults__ = function.__kwdefaults__
+    return bare
+
+
+def refusal(activity: str, path: str, why: str) -> str:
+    """Return the reason of a run that waits for a deployment."""
+    return f"activity {activity} (step `{path}`) {why}; the run resumes when a node restarts with the fix"

@@ -1,0 +1,139 @@
+"""What only a deployment can repair records nothing, waits, and resumes when the code arrives."""
+
+# ruff: noqa: D103
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from functools import wraps
+from typing import Any
+
+import pytest
+
+from raftoral import Compute, Flow, Parallel, Registry, Saga, Sleep, workflow
+from raftoral.ids import RunId
+from raftoral.machines.commands import Cancel
+from raftoral.registry.calls import unbound
+from raftoral.replay.effects import Activity
+from raftoral.replay.history import ActivityEnded, RunEnded
+from tests import virtual
+from tests.runtime.cluster import cluster, end, events, run
+
+
+def doing(name: str, calls: list[str], seconds: float = 0) -> Activity[Any, Any]:
+    async def work() -> str:
+        calls.append(name)
+        await asyncio.sleep(seconds)
+        return name
+
+    return Activity(name, work)
+
+
+def having(calls: list[str], *names: str) -> Registry:
+    activities = [doing(name, calls, 5 if name == "slow" else 0) for name in names]
+    return Registry(workflows=[steps, together, booking], activities=activities)
+
+
+@workflow("steps", version=1)
+def steps(names: list[str]) -> Flow[list[str]]:
+    done = []
+    for number, name in enumerate(names):
+        done.append((yield from Compute(f"s{number}", name).at_most_once().deadline("1h")))
+        yield from Sleep("1s", f"pause{number}")
+    return done
+
+
+@workflow("together", version=1)
+def together() -> Flow[Any]:
+    return (yield from Parallel("all", Compute("a", "slow"), Compute("b", "b"), Sleep("1m")))
+
+
+def book() -> Flow[None]:
+    yield from Compute("book", "book").compensate("unbook")
+    yield from Compute("ship", "ship").retry(3)
+
+
+@workflow("booking", version=1)
+def booking() -> Flow[None]:
+    yield from Saga(book())
+
+
+async def parked(made) -> str:
+    await made.until(lambda: made.find("r").status == "parked")
+    return made.find("r").reason
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_step_finds_the_one_member_that_has_its_activity(seed):
+    async def story():
+        calls, names = [], ["a", "b", "c", "a", "c", "b", "a"]
+        registries = [having(calls, name) for name in "abc"]
+        async with cluster(*registries, seed=seed, loss=0.1, generators_max=1) as made:
+            ids = [f"r{number}" for number in range(4)]
+            for each in ids:
+                made.start(each, steps, names=names)
+            await made.until(lambda: not any(made.find(each).live for each in ids), 120)
+            assert [end(made, each).value for each in ids] == [names] * 4
+            assert len(calls) == 4 * len(names)
+            ended = [
+                one for each in ids for one in events(made, each) if type(one) is ActivityEnded
+            ]
+            assert {one.attempts for one in ended} == {1}
+
+    virtual.run(story())
+
+
+@run
+async def test_an_attempt_beside_the_missing_activity_ends_before_the_run_parks():
+    calls = []
+    async with cluster(having(calls, "slow"), having(calls, "slow")) as made:
+        made.start("r", together)
+        assert "activity b (step `all[1]/b`) is not registered" in await parked(made)
+        assert calls == ["slow"]
+        made.members[1].registry.activities["b"] = doing("b", calls)
+        made.members[1].restart(made)
+        made.publish(made.members[1])
+        await made.until(lambda: not made.find("r").live, 120)
+        assert (end(made, "r").status, calls) == ("completed", ["slow", "b"])
+
+
+@run
+async def test_a_changed_signature_undoes_nothing_until_the_run_is_cancelled():
+    calls = []
+    registries = [having(calls, "book", "unbook") for _ in range(2)]
+    for each in registries:
+        each.activities["ship"] = Activity("ship", lambda carrier: carrier)
+    async with cluster(*registries) as made:
+        made.start("r", booking)
+        assert "missing a required argument: 'carrier'" in await parked(made)
+        assert (calls, len(events(made, "r"))) == (["book"], 2)
+        made.do(Cancel(RunId("r"), "no"))
+        await made.ended("r")
+        assert (end(made, "r").status, calls) == ("cancelled", ["book", "unbook"])
+
+
+@run
+async def test_a_type_error_of_the_body_stays_a_failure():
+    registry = having([])
+    registry.activities["a"] = Activity("a", lambda: len(1))
+    async with cluster(registry) as made:
+        made.start("r", steps, names=["a"])
+        await made.ended("r")
+        ended = end(made, "r")
+        assert isinstance(ended, RunEnded)
+        assert (ended.status, ended.value[0]) == ("failed", "TypeError")
+
+
+def test_a_decorator_may_add_arguments_whatever_signature_it_advertises():
+    def query(session, order):
+        return session, order
+
+    @wraps(query)
+    def with_session(order):
+        return query("session", order)
+
+    with_session.__signature__ = inspect.signature(query)
+    assert unbound(with_session, 1, ()) == unbound(with_session, 0, ["order"]) == ""
+    assert "too many positional" in unbound(with_session, 2, ())
+    assert "unexpected keyword" in unbound(with_session, 1, ["session"])
