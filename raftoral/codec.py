@@ -2,7 +2,7 @@
 
 Owns the mapping of values to bytes. The rule it keeps: equal values give equal bytes on every node
 and every Python build (map keys sorted, integers shortest, no float, extension types 1-4 for exact
-kinds, 5 for what a codec has sealed). Reading is bounded before and while it parses. Source: the msgpack specification.
+kinds, 5 for what a codec has sealed, 6 before a tag of `raftoral.tagged`). Reading is bounded before and while it parses. Source: the msgpack specification.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
+from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -18,6 +19,7 @@ import msgpack
 import msgspec
 
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
+from raftoral.tagged import Tagged, TaggedList, TaggedMap, essence, flat, payload_of, tagged
 from raftoral.values import (
     EXACT,
     INT_MAX,
@@ -50,6 +52,11 @@ _pack: Final = msgpack.Packer().pack
 _DECIMAL, _MONEY, _DURATION, _TIMESTAMP = 1, 2, 3, 4
 _PLAIN: Final = frozenset({type(None), bool, str, bytes})
 
+# A value with a tag is the list of this mark, the tag, the plain value, and its `extra` if it has one.
+_TAGGED: Final = 6
+_MARK: Final = msgpack.ExtType(_TAGGED, b"\0")
+_MARK_BYTES: Final = _pack(_MARK)
+
 
 # ------------------------------------------------------------------ sealed values
 DIGEST_BYTES: Final = 16
@@ -72,7 +79,8 @@ def may_be_sealed(data: bytes) -> bool:
 
 
 def bare(data: bytes) -> bytes:
-    """Return packed bytes with only the digest of each `Sealed`: equal for equal plain values."""
+    """Return bytes that are equal for equal values: no tags, and of each `Sealed` only the digest."""
+    data = _changed(data, essence)
     if _SEAL not in data:
         return data
 
@@ -82,6 +90,21 @@ def bare(data: bytes) -> bytes:
     try:
         return cast("bytes", msgpack.packb(msgpack.unpackb(data, ext_hook=cut)))
     except (ValueError, msgpack.UnpackException):
+        return data  # They hold no value, so they are equal to themselves only.
+
+
+def untagged(data: bytes) -> bytes:
+    """Return packed bytes as the releases before format 3 can read them; see `raftoral.tagged.flat`."""
+    return _changed(data, partial(flat, packable=True))
+
+
+def _changed(data: bytes, change: Callable[[Any], Any]) -> bytes:
+    """Return packed bytes with ``change`` applied to their value, if they hold tags."""
+    if _MARK_BYTES not in data:
+        return data
+    try:
+        return pack_message(change(unpack_trusted(data)), 2 * len(data))
+    except (CorruptionError, InvalidInput, RecursionError):
         return data  # They hold no value, so they are equal to themselves only.
 
 
@@ -168,6 +191,7 @@ def unpack_trusted(data: bytes) -> Value:
         value = msgpack.unpackb(
             data,
             ext_hook=_from_ext,
+            list_hook=_from_list if _MARK_BYTES in data else None,
             strict_map_key=True,
             max_array_len=ITEMS_MAX,
             max_map_len=ITEMS_MAX,
@@ -222,7 +246,42 @@ def _canonical(value: Any, depth: int, floats: bool) -> Any:
         return inside(value, depth + 1, floats)
     if floats and kind is float and isfinite(value):
         return value
-    return _to_ext(value)
+    return _canonical_tagged(value, depth) if isinstance(value, Tagged) else _to_ext(value)
+
+
+def _canonical_tagged(value: Any, depth: int) -> list[Any]:
+    """Return the list that stands for a tagged value. It may hold floats, and a map keeps its order."""
+    kind = type(value)
+    if kind is TaggedMap and depth < DEPTH_MAX and len(value) <= ITEMS_MAX:
+        payload: Any = _canonical_map(value, depth + 1, floats=True, order=iter)
+    else:
+        payload = _canonical(
+            list(value) if kind is TaggedList else payload_of(value), depth, floats=True
+        )
+    extra = value.extra
+    if extra is None:
+        return [_MARK, value.tag, payload]
+    inner = max(
+        depth - (not isinstance(value, (dict, list))), 0
+    )  # An atom has no level of its own.
+    return [
+        _MARK,
+        value.tag,
+        payload,
+        extra if type(extra) is bytes else _canonical(extra, inner, floats=True),
+    ]
+
+
+def _from_list(items: list[Any]) -> Any:
+    if not items or items[0] is not _MARK:
+        return items
+    try:
+        _, tag, payload, *extra = items
+        if type(tag) is str:
+            return tagged(tag, payload, *extra)
+    except (KeyError, TypeError):
+        pass
+    raise ValueError("a tag on what cannot have one")
 
 
 def _canonical_list(value: Sequence[Any], depth: int, floats: bool) -> list[Any]:
@@ -238,15 +297,18 @@ def _canonical_list(value: Sequence[Any], depth: int, floats: bool) -> list[Any]
     return items
 
 
-def _canonical_map(value: dict[Any, Any], depth: int, floats: bool) -> dict[str, Any]:
+def _canonical_map(
+    value: dict[Any, Any], depth: int, floats: bool, order: Callable[[Any], Any] = sorted
+) -> dict[str, Any]:
     for key in value:
         if type(key) is not str:
             raise _Unfit(f"has a map key that is no text: {key!r:.40}")
     items: dict[str, Any] = {}
     key = ""
     try:
-        for key in sorted(value):
-            items[key] = _canonical(value[key], depth, floats)
+        for key in order(value):
+            item = value[key]
+            items[key] = item if type(item) in _PLAIN else _canonical(item, depth, floats)
     except _Unfit as unfit:
         unfit.place.append(key)
         raise
@@ -287,7 +349,9 @@ def _decimal_text(number: Decimal) -> str:
     return str(number)
 
 
-def _from_ext(code: int, data: bytes) -> Value | Sealed:
+def _from_ext(code: int, data: bytes) -> Any:
+    if code == _TAGGED and data == _MARK.data:
+        return _MARK
     if code == _DECIMAL:
         return _finite(data.decode("ascii"))
     if code == _MONEY:

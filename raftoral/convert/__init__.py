@@ -6,6 +6,8 @@ declares. Everything public is named here.
 
 from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import AS_STORED, BARE, is_text
+from raftoral.convert.earlier import EARLIER_VALUES
+from raftoral.convert.exact import EXACT_VALUES, Values, result_as
 from raftoral.convert.hints import (
     flow_result,
     has_fields,
@@ -17,12 +19,17 @@ from raftoral.convert.hints import (
     type_text,
 )
 from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
+from raftoral.convert.places import Unreadable
 from raftoral.convert.reading import copied, fits, from_plain
 from raftoral.convert.writing import check_declared, register_type, to_plain
 
 __all__ = [
     "AS_STORED",
     "BARE",
+    "EARLIER_VALUES",
+    "EXACT_VALUES",
+    "Unreadable",
+    "Values",
     "check_declared",
     "copied",
     "fits",
@@ -36,6 +43,7 @@ __all__ = [
     "mentions_float",
     "register_type",
     "relaxed",
+    "result_as",
     "result_type",
     "schema_of",
     "shape",

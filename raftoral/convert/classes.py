@@ -8,12 +8,14 @@ from __future__ import annotations
 import functools
 from datetime import datetime, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftoral.values import Money
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+T = TypeVar("T")
 
 AS_STORED: Final = frozenset({type(None), bool, int, str, bytes})
 """Kinds whose values come back from where they are stored as the same ones."""
@@ -64,9 +66,28 @@ class Custom(NamedTuple):
 CUSTOMS: Final[dict[type, Custom]] = {}
 
 
+def registered(kind: Any) -> Any:
+    """Return the class itself or the base of it that was registered; None if there is none."""
+    bases = getattr(kind, "__mro__", ()) if CUSTOMS else ()
+    return next((base for base in bases if base in CUSTOMS), None)
+
+
 def custom_of(kind: Any) -> Custom | None:
     """Return how a class is stored that was registered, or a base of it."""
-    for base in getattr(kind, "__mro__", ()) if CUSTOMS else ():
-        if base in CUSTOMS:
-            return CUSTOMS[base]
-    return None
+    return CUSTOMS.get(registered(kind)) if CUSTOMS else None
+
+
+_CACHES: Final[list[Any]] = []
+
+
+def cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Return a function of a type that keeps its results until `register` changes how a class is stored."""
+    _CACHES.append(keeping := functools.lru_cache(maxsize=16_384, typed=True)(function))
+    return keeping
+
+
+def register(kind: type, custom: Custom) -> None:
+    """Set how objects of a class are stored."""
+    CUSTOMS[kind] = custom
+    for each in _CACHES:
+        each.cache_clear()

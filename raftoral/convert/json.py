@@ -19,6 +19,7 @@ from raftoral.convert.hints import bare, hints_of
 from raftoral.convert.reading import fits
 from raftoral.convert.writing import in_order, to_plain
 from raftoral.errors import InvalidInput
+from raftoral.tagged import HIDDEN, JsonNumber, Tagged, payload_of, without
 from raftoral.values import Money, Value, format_span, parse_span
 
 
@@ -28,7 +29,22 @@ def to_json(value: object, *, indent: int = 0) -> bytes:
     return msgspec.json.format(data, indent=indent) if indent else data
 
 
+def _untagged(value: Any) -> object:
+    """Return a stored value without its tag; a time keeps its offset, and both it and a span their microseconds."""
+    if isinstance(value, datetime):
+        return value.isoformat().replace("+00:00", "Z")
+    if isinstance(value, timedelta):
+        return msgspec.to_builtins(timedelta(value.days, value.seconds, value.microseconds))
+    if isinstance(value, dict):
+        return dict(without(value, HIDDEN))
+    return int(value) if value.tag == "$int" else payload_of(value)
+
+
 def _jsonable(value: object) -> object:
+    if isinstance(value, Tagged):
+        value = _untagged(value)
+    if type(value) is JsonNumber:
+        return Decimal(value)
     if isinstance(value, Money):
         return str(value)
     if isinstance(value, timedelta):
@@ -44,11 +60,11 @@ def _jsonable(value: object) -> object:
     return value
 
 
-_JSON = msgspec.json.Decoder(float_hook=Decimal)
+_JSON = msgspec.json.Decoder(float_hook=JsonNumber)
 
 
 def from_json(data: bytes | str) -> Value:
-    """Return plain values of JSON text, numbers with a point as `Decimal`; bad text is refused."""
+    """Return plain values of JSON text, numbers with a point as `JsonNumber`; bad text is refused."""
     try:
         return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
@@ -148,7 +164,7 @@ def _exact_from_text(value: Value, kind: Any, at: str) -> Any:
         try:
             if kind is timedelta:
                 # Schemas and other libraries write ISO 8601: PT1H30M.
-                return msgspec.convert(value, kind) if value[:1] == "P" else parse_span(value)
+                return msgspec.convert(value, kind) if "P" in value[:2] else parse_span(value)
             if kind is Money:
                 return Money(Decimal(value[:-3]), value[-3:])
             return Decimal(value)

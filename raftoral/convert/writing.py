@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -13,9 +12,19 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from raftoral.codec import pack
-from raftoral.convert.classes import ATOMS, BARE, CUSTOMS, EXACT, Custom, custom_of, is_text
+from raftoral.convert.classes import (
+    ATOMS,
+    BARE,
+    EXACT,
+    Custom,
+    cached,
+    custom_of,
+    is_text,
+    register,
+)
 from raftoral.convert.hints import has_fields, type_text
 from raftoral.errors import InvalidInput, UsageError
+from raftoral.tagged import Tagged
 
 T = TypeVar("T")
 S = TypeVar("S")
@@ -24,7 +33,8 @@ S = TypeVar("S")
 def to_plain(value: object) -> object:
     """Return ``value`` with the application's objects turned into maps, lists, texts and atoms.
 
-    What it cannot turn comes back as it is; `raftoral.codec.pack` then refuses it by its place.
+    What it cannot turn comes back as it is; `raftoral.codec.pack` then refuses it by its place. Stored
+    values keep their tags.
     """
     kind: Any = type(value)
     return value if kind in ATOMS else _writer(kind)(value)
@@ -34,9 +44,11 @@ def _same(value: Any) -> Any:
     return value
 
 
-@functools.cache
+@cached
 def _writer(kind: Any) -> Callable[[Any], object]:
     """Return the function that turns objects of a class into plain values."""
+    if issubclass(kind, Tagged):
+        return _same
     custom = custom_of(kind)
     if custom is not None:
         return lambda value: to_plain(custom.write(value))
@@ -119,8 +131,7 @@ def register_type(
         msgspec.convert(object(), kind, dec_hook=lambda _, value: asked.append(value))
     if not asked or hasattr(kind, "model_validate"):
         raise UsageError(f"{type_text(kind)} is stored already, and can have no other form")
-    CUSTOMS[kind] = Custom(stored, write, read)
-    _writer.cache_clear()
+    register(kind, Custom(stored, write, read))
 
 
 def check_declared(value: object, kind: Any) -> None:
@@ -144,7 +155,7 @@ def check_declared(value: object, kind: Any) -> None:
 def _undeclared(value: Any) -> type | None:
     """Return the class of the first part that only a declared type brings back."""
     kind = type(value)
-    if kind in ATOMS or isinstance(value, Enum):
+    if kind in ATOMS or isinstance(value, (Enum, Tagged)):
         return None
     if isinstance(value, Mapping):
         parts = [*value.values()]

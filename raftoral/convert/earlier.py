@@ -1,0 +1,197 @@
+"""The values of runs that release 0.3 or an earlier one started, and of `.rwf` workflows.
+
+Their histories hold plain data: sorted keys, times in UTC and whole milliseconds, objects as their serializers
+dump them. Validators run at each read. A replay has to repeat that, so nothing here may be corrected.
+"""
+
+# ruff: noqa: D102 - `Values` has the signatures and says what they mean
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations, islice
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.codec import pack, pack_value, unpack
+from raftoral.convert.classes import AS_STORED, BARE
+from raftoral.convert.exact import Values
+from raftoral.convert.hints import ALL_OR_NOTHING
+from raftoral.convert.json import relaxed
+from raftoral.convert.layouts import is_default, layout_of
+from raftoral.convert.reading import copied, fits, from_plain
+from raftoral.convert.writing import check_declared, to_plain
+from raftoral.errors import InvalidInput
+from raftoral.tagged import IMPLIED, agree, flat, tagged
+
+if TYPE_CHECKING:
+    from raftoral.values import Value
+
+SUBSETS_MAX: Final = 200_000
+"""How many sets of fields are tried as the new ones, where only the digest of a call was recorded."""
+FORMS_MAX: Final = 2_000
+"""How many of those that have the right size."""
+
+_Optional: TypeAlias = dict[frozenset[str], dict[str, bytes]]
+"""By the keys that the objects of a class are stored with: the packed defaults of the fields that may be new."""
+
+
+class EarlierValues(Values):
+    """`Values` without tags. What a client or a child run of a later release gives loses its tags first."""
+
+    def data(self, value: object, at: str = "") -> Value:
+        return value if type(value) in AS_STORED else flat(to_plain(value), dump=to_plain)  # type: ignore[no-any-return]
+
+    def stored(self, value: object, kind: Any, at: str = "") -> Value:
+        plain = self.data(relaxed(self.data(value), kind, at))
+        from_plain(plain, kind, at)
+        return plain
+
+    def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
+        plain = self.data(value)
+        # As it is, if it can be: a text that also names a duration stays a text.
+        if any(fits(kind, plain) is None for kind in kinds):
+            return plain
+        refusal = InvalidInput(f"{at} takes nothing")
+        for kind in kinds:
+            try:
+                converted: Value = relaxed(plain, kind, at)
+            except InvalidInput as error:
+                refusal = error
+                continue
+            if (why := fits(kind, converted, at)) is None:
+                return converted
+            refusal = InvalidInput(why)
+        raise refusal
+
+    def result(self, value: object, kind: Any) -> Value:
+        plain = self.data(value)
+        if type(plain) not in AS_STORED:
+            data = pack_value(plain, floats=self.allows_floats(kind))
+            check_declared(value, Any if kind is None else kind)
+            plain = unpack(data)
+        from_plain(plain, kind)
+        return plain
+
+    def end(self, value: object, kind: Any) -> Value:
+        return self.data(value)
+
+    def cell(self, value: object, kind: Any, *, declared: bool) -> tuple[Value, object]:
+        plain = stored = self.data(value)
+        if type(plain) not in AS_STORED:
+            floats = self.allows_floats(kind)
+            stored = unpack(pack({"value": plain}, floats=floats, bytes_max=2**31))["value"]  # type: ignore[call-overload, index]
+        if value is None:
+            return plain, None
+        if kind is type(None):
+            return plain, copied(value)
+        held = from_plain(stored, kind)
+        # No type says what an undeclared list holds, but its parts do.
+        return plain, kind(copied(value)) if kind in BARE else held
+
+    def unchecked(self, given: dict[str, Value]) -> Value:
+        return given
+
+    def progress(self, details: object) -> Value:
+        return self.data(details)
+
+    def allows_floats(self, kind: Any) -> bool:
+        """Return whether the type declares a float. The result of an activity that is called by name may hold any."""
+        return kind is None or ALL_OR_NOTHING.mentions_float(kind)
+
+    def read(self, stored: Value, kind: Any, at: str = "") -> Any:
+        return from_plain(stored if type(stored) in AS_STORED else flat(stored), kind)
+
+    def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
+        return self.read(stored, kind)
+
+    def arguments(self, given: list[Any]) -> tuple[Value, Value]:
+        return self.data(given), None
+
+    # -------------------------------------------------------------- fields that were added since
+    def alike(self, stored: Value, recorded: Value, source: object) -> bool:
+        optional = _optional(source)
+        return bool(optional) and agree(_marked(stored, optional), recorded)
+
+    def earlier_forms(self, stored: Value, source: object, excess: int) -> Iterator[Value]:
+        optional = _optional(source)
+        sizes: dict[tuple[frozenset[str], str], int] = {}
+        slack = 0
+        for record in _records(stored, optional):
+            keys = frozenset(record)
+            slack += 2 * (len(keys) > 15)  # A map of 16 keys has a longer header.
+            for key, default in optional[keys].items():
+                if pack(record[key], floats=True) != default:
+                    sizes[keys, key] = -1
+                elif sizes.get((keys, key), 0) >= 0:
+                    sizes[keys, key] = sizes.get((keys, key), 0) + len(pack(key)) + len(default)
+        fields = [field for field, size in sizes.items() if 0 < size <= excess]
+        fitting = (
+            some
+            for some in islice(_subsets(fields), SUBSETS_MAX)
+            if excess - slack <= sum(map(sizes.__getitem__, some)) <= excess
+        )
+        return (_less(stored, {*some}) for some in islice(fitting, FORMS_MAX))
+
+
+EARLIER_VALUES: Final = EarlierValues()
+
+
+def _optional(source: object) -> _Optional:
+    """Return the fields of the objects in ``source`` that have a constant default, the last one first."""
+    found: _Optional = {}
+    seen: set[type] = set()
+    waiting: list[Any] = [source]
+    for value in waiting:
+        layout = layout_of(type(value))
+        if layout is None:
+            if isinstance(value, Mapping):
+                waiting += value.values()
+            elif isinstance(value, (list, tuple, set, frozenset)):
+                waiting += value
+            continue
+        waiting += [getattr(value, field.attribute, None) for field in layout.fields]
+        if type(value) not in seen and isinstance(plain := to_plain(value), dict):
+            seen.add(type(value))
+            found.setdefault(frozenset(plain), {}).update(
+                (field.key, pack(plain[field.key], floats=True))
+                for field in reversed(layout.fields)
+                if field.key in plain and is_default(getattr(value, field.attribute), field.default)
+            )
+    return {keys: defaults for keys, defaults in found.items() if defaults}
+
+
+def _records(stored: Any, optional: _Optional) -> Iterator[dict[str, Any]]:
+    if isinstance(stored, dict):
+        if frozenset(stored) in optional:
+            yield stored
+        stored = [*stored.values()]
+    for item in stored if isinstance(stored, list) else ():
+        yield from _records(item, optional)
+
+
+def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
+    """Yield sets of fields, the likely ones first: new fields are few, and usually the last of their class."""
+    for count in range(1, len(fields) + 1):
+        yield fields[:count]
+    for count in range(1, len(fields)):
+        yield from combinations(fields, count)
+
+
+def _less(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any:
+    if isinstance(stored, dict):
+        keys = frozenset(stored)
+        return {
+            key: _less(item, fields) for key, item in stored.items() if (keys, key) not in fields
+        }
+    return [_less(item, fields) for item in stored] if isinstance(stored, list) else stored
+
+
+def _marked(stored: Any, optional: _Optional) -> Any:
+    """Return plain data in which the fields that hold their defaults are marked."""
+    if isinstance(stored, dict):
+        defaults = optional.get(frozenset(stored), {})
+        marks = bytes(
+            IMPLIED * (key in defaults and pack(item, floats=True) == defaults[key])
+            for key, item in stored.items()
+        )
+        return tagged("", {key: _marked(item, optional) for key, item in stored.items()}, marks)
+    return [_marked(item, optional) for item in stored] if isinstance(stored, list) else stored

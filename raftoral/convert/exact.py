@@ -1,0 +1,316 @@
+"""The round trip: a value comes back equal and of the same type, or is refused before it is stored.
+
+`Values` is what every way into and out of a run uses. `raftoral.convert.earlier` has the same methods for
+runs that an earlier release started.
+"""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
+from datetime import datetime, time
+from decimal import Decimal
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.convert.classes import AS_STORED, BARE, custom_of
+from raftoral.convert.layouts import COMPUTED, layout_of
+from raftoral.convert.places import Unfit, Unreadable, step_to
+from raftoral.convert.restoring import ENTERING, LENIENT, STRICT, reader_of
+from raftoral.convert.storing import Writer, holds_objects
+from raftoral.errors import InvalidInput, UsageError
+from raftoral.tagged import (
+    BUILTIN,
+    DUMPED,
+    IMPLIED,
+    RECORD,
+    UNSET,
+    Tagged,
+    TaggedMap,
+    agree,
+    essence,
+    marks_of,
+    outer_tag,
+    tagged,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.values import Value
+
+_TOO_DEEP: Final = "it contains itself, or is nested too deeply"
+_UNCHECKED: Final = "$unchecked"
+_RAW: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
+"""Types whose values a reader converts to the declared type, or refuses."""
+
+
+class Values:
+    """How the values of a run are stored and read. Each method raises `InvalidInput` for what does not fit.
+
+    ``kind`` is a declared type, and ``at`` is how a message calls the value.
+    """
+
+    def data(self, value: object, at: str = "") -> Value:
+        """Return the stored form of a value whose type is declared elsewhere, or nowhere."""
+        return _guarded(at, _write, value)  # type: ignore[no-any-return]
+
+    def stored(self, value: object, kind: Any, at: str = "") -> Value:
+        """Return the stored form of a value that comes back as ``kind``; raw data is validated here, once."""
+        if type(value) is kind and kind in _ALWAYS_PLAIN:
+            return value  # type: ignore[return-value]
+        return _guarded(at, _admitted, value, kind)[0]  # type: ignore[no-any-return]
+
+    def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
+        """Return `stored` for a message that the code receives as any of ``kinds``."""
+        return self.stored(value, typing.Union[tuple(kinds)], at)  # noqa: UP007
+
+    def result(self, value: object, kind: Any) -> Value:
+        """Return `stored` for the result of an activity; with ``kind`` None its caller gets plain data."""
+        return self.data(value) if kind is None else self.stored(value, kind)
+
+    def end(self, value: object, kind: Any) -> Value:
+        """Return `stored` for the result of a run. One without objects is kept whatever is declared."""
+        try:
+            return self.stored(value, kind)
+        except UsageError:
+            if holds_objects(stored := self.data(value)):
+                raise
+            return stored
+
+    def cell(self, value: object, kind: Any, *, declared: bool) -> tuple[Value, object]:
+        """Return the stored form of a checkpoint's value, and the copy that the workflow goes on with.
+
+        A ``kind`` that is not ``declared`` is the class of the first value.
+        """
+        if kind in (Any, object) or kind in BARE or not declared:
+            if type(value) is kind or value is None or kind in (Any, object, type(None)):
+                # It is never read from the history: a replay makes it again.
+                return self.data(value), value if type(value) in AS_STORED else deepcopy(value)
+            if kind in BARE and type(value) in BARE - {dict} and kind is not dict:
+                return self.data(kind(value)), kind(deepcopy(value))
+        if value is None:
+            return None, None
+        return _guarded("", _admitted, value, kind)  # type: ignore[no-any-return]
+
+    def unchecked(self, given: dict[str, Value]) -> Value:
+        """Return an input that no process with the workflow's code has seen."""
+        return tagged(_UNCHECKED, given)  # type: ignore[no-any-return]
+
+    def progress(self, details: object) -> Value:
+        """Return `data` for a heartbeat. It travels inside failures, where only a tag admits floats."""
+        stored = self.data(details)
+        return tagged("", stored) if type(stored) in (dict, list, float) else stored
+
+    def allows_floats(self, kind: Any) -> bool:
+        """Return whether a value of that type may hold floats."""
+        return True
+
+    # -------------------------------------------------------------- reading
+    def read(self, stored: Value, kind: Any, at: str = "") -> Any:
+        """Return a stored value as ``kind``; `Unreadable` if the code's types have changed too much for it."""
+        if type(stored) is kind and kind in AS_STORED:
+            return stored
+        try:
+            return reader_of(kind)(stored, 0)
+        except Unfit as unfit:
+            field = f" (field `{unfit.field}`)" if unfit.field else ""
+            raise Unreadable(unfit.text(at) + field) from None
+        except UsageError as error:
+            raise Unreadable(str(error)) from None
+
+    def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
+        """Return `read` of a value that may not have been checked against ``kind`` when it was stored."""
+        return _guarded(at, reader_of(kind), stored, ENTERING)
+
+    def argument(self, given: Mapping[str, Value], name: str, kind: Any) -> Any:
+        """Return one argument of a run's stored input."""
+        read = self.taken if outer_tag(given) == _UNCHECKED else self.read
+        return read(given[name], kind, f"input.{name}")
+
+    # -------------------------------------------------------------- comparing
+    def arguments(self, given: list[Any]) -> tuple[Value, Value]:
+        """Return what a call's arguments are compared by: without the fields that hold defaults, and with them.
+
+        The second is None if there are no such fields.
+        """
+        stored = _guarded("", _fingerprint, given)
+        left_out: list[object] = []
+        return essence(stored, whole=True, left_out=left_out), (
+            essence(stored, 0, whole=True) if left_out else None
+        )
+
+    def earlier_forms(self, stored: Value, source: object, excess: int) -> Iterator[Value]:
+        """Yield what the `arguments` of ``source`` were before its classes got fields of ``excess`` bytes."""
+        return iter(())  # Such fields are not in them.
+
+    def alike(self, stored: Value, recorded: Value, source: object) -> bool:
+        """Return whether what the code made of ``source`` is its record, but for a safe change of a model."""
+        return agree(stored, recorded)
+
+
+EXACT_VALUES: Final = Values()
+
+_ALWAYS_PLAIN: Final = frozenset({type(None), bool, bytes})
+
+
+def result_as(stored: Value, kind: Any = Any) -> Any:
+    """Return what a run gives to a caller outside of it, whose classes may be older than the run's."""
+    if kind is None or kind is inspect.Parameter.empty:
+        kind = Any
+    return _guarded("", reader_of(kind), stored, LENIENT)
+
+
+def _guarded(at: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return function(*arguments)
+    except Unfit as unfit:
+        raise InvalidInput(unfit.text(at)) from None
+    except RecursionError:
+        raise InvalidInput(Unfit(_TOO_DEEP).text(at)) from None
+
+
+def _admitted(value: Any, kind: Any) -> tuple[Any, Any]:
+    """Write a value, read it back and compare; return its stored form and what comes back."""
+    stored, read = _write(value), reader_of(kind)
+    if stored is value and type(value) is kind:
+        return stored, value
+    try:
+        back = read(stored, ENTERING | STRICT)
+    except Unfit:
+        pass
+    else:
+        _compare(value, back)
+        return stored, back
+    outcome = read(stored, ENTERING)
+    _compare(value, outcome)
+    try:
+        validated = _write(outcome)
+        _compare(outcome, read(validated, ENTERING))
+    except Unfit:
+        if holds_objects(stored):
+            raise
+        return (
+            stored,
+            outcome,
+        )  # Its validators make something that cannot be stored, such as a `SecretStr`.
+    _mark_generated(stored, outcome, validated)
+    return validated, outcome
+
+
+def _mark_generated(raw: Any, outcome: Any, stored: Any) -> None:
+    """Mark the fields that validation filled in, so that the same raw data is the same input again."""
+    if isinstance(stored, list) and isinstance(raw, list) and isinstance(outcome, (list, tuple)):
+        for each in zip(raw, outcome, stored, strict=False):
+            _mark_generated(*each)
+    if not isinstance(stored, dict) or not isinstance(raw, dict) or outer_tag(raw)[:1] == RECORD:
+        return
+    if isinstance(outcome, Mapping):
+        for each in zip(raw.values(), outcome.values(), stored.values(), strict=False):
+            _mark_generated(*each)
+    elif outer_tag(stored)[:1] == RECORD and (layout := layout_of(type(outcome))) is not None:
+        marks = dict(zip(stored, marks_of(stored).ljust(len(stored), b"\0"), strict=True))
+        for field in layout.fields:
+            given = next((key for key in (*field.aliases, field.key) if key in raw), None)
+            if given is not None and field.key in stored:
+                _mark_generated(raw[given], getattr(outcome, field.attribute), stored[field.key])
+            elif field.default is COMPUTED and (marks[field.key] & UNSET or not layout.knows_unset):
+                marks[field.key] |= IMPLIED
+        assert type(stored) is TaggedMap
+        stored.extra = bytes(marks.values()).rstrip(b"\0") or None
+
+
+# ------------------------------------------------------------------ the comparison
+def _compare(value: Any, back: Any) -> None:
+    """Raise `Unfit` unless a value is what came back; raw data may have become the declared type."""
+    kind = type(value)
+    layout = layout_of(kind)
+    if layout is not None and _is_same_class(kind, type(back)):
+        for _, name, _, _, _ in layout.fields:
+            item, its = getattr(value, name, None), getattr(back, name, None)
+            if item is not its:
+                _compare_at(f".{name}", item, its)
+    elif getattr(value, "source", None) is not None and isinstance(value, Tagged):
+        _compare(value.source, back)
+    elif isinstance(value, Tagged) and outer_tag(value)[:1] not in ("", BUILTIN):
+        pass  # A client has written it, and the reader has checked its class.
+    elif isinstance(value, Mapping) and isinstance(back, Mapping):
+        for (key, item), its in zip(value.items(), back.values(), strict=False):
+            if item is not its:
+                _compare_at(step_to(key), item, its)
+    elif isinstance(value, (list, tuple, deque)) and isinstance(back, (list, tuple, deque)):
+        for at, (item, its) in enumerate(zip(value, back, strict=False)):
+            if item is not its:
+                _compare_at(f"[{at}]", item, its)
+    elif not _is_equal(value, back):
+        names = kind.__qualname__, type(back).__qualname__
+        if names[0] == names[1] and kind is not type(back):
+            names = f"{kind.__module__}.{names[0]}", f"{type(back).__module__}.{names[1]}"
+        if names[0] == names[1]:
+            raise Unfit(
+                f"this `{names[0]}` would come back with another value; store all that it holds"
+            )
+        raise Unfit(
+            f"`{names[0]}` would come back as `{names[1]}`; declare `{names[0]}`, or convert it"
+        )
+
+
+def _compare_at(step: str, value: Any, back: Any) -> None:
+    try:
+        _compare(value, back)
+    except Unfit as unfit:
+        raise unfit.inside(step) from None
+
+
+def _is_same_class(kind: Any, other: Any) -> bool:
+    """Return whether two classes are one, but for the arguments of a generic model."""
+    if kind is other:
+        return True
+    origins = [
+        getattr(each, "__pydantic_generic_metadata__", {}).get("origin") or each
+        for each in (kind, other)
+    ]
+    return origins[0] is origins[1]
+
+
+def _is_equal(value: Any, back: Any) -> bool:
+    kind = type(value)
+    if isinstance(value, (datetime, time)) and isinstance(back, (datetime, time)):
+        return value.isoformat() == back.isoformat() or (kind is not type(back) and value == back)
+    if isinstance(value, Enum):
+        return bool(value == back)
+    if kind in (float, set, frozenset) or (kind is not type(back) and isinstance(value, _RAW)):
+        return layout_of(kind) is None
+    if kind is type(back) and kind.__eq__ is object.__eq__:
+        # It has no equality of its own, so only its form can tell.
+        custom = custom_of(kind)
+        return custom is None or agree(_fingerprint(value), _fingerprint(back))
+    try:
+        return bool(value == back)
+    except (ValueError, TypeError):  # Arrays compare item by item.
+        return kind is type(back) and agree(_fingerprint(value), _fingerprint(back))
+
+
+def _verify(value: Any, stored: Any) -> None:
+    """Refuse an object that the application's own code does not make again from its stored form."""
+    try:
+        back = reader_of(type(value))(stored, 0)
+    except UsageError as error:
+        raise Unfit(str(error)) from None
+    _compare(value, back)
+    layout = layout_of(type(value))
+    if layout is not None and outer_tag(stored)[:1] == DUMPED:
+        theirs = layout.attributes(back)
+        for name, item in layout.attributes(value).items():
+            its = theirs.get(name, _compare)
+            if type(item) is not type(its) or (
+                type(item).__eq__ is not object.__eq__ and item != its
+            ):
+                raise Unfit("this attribute cannot be stored, and is not made again", f".{name}")
+
+
+_write: Final = Writer(_verify).write
+_fingerprint: Final = Writer(None).write

@@ -1,0 +1,360 @@
+"""What the objects of a class consist of, and how to make one without running the class's code.
+
+One `Layout` for each library of records: dataclasses, attrs, Pydantic, msgspec, named tuples. None of them is
+imported here but msgspec. Validators, serializers, ``__init__`` and ``__post_init__`` are never called.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import types
+import typing
+from copy import deepcopy
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+import msgspec
+
+from raftoral.convert.classes import cached
+from raftoral.convert.hints import hints_of
+from raftoral.tagged import RECORD
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+REQUIRED: Final = object()
+"""Stands for the default of a field that has none."""
+COMPUTED: Final = object()
+"""Stands for a default that may be another one each time, such as that of ``uuid4``."""
+
+_EMPTY: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+_set: Final = object.__setattr__
+
+
+class Field(NamedTuple):
+    """A field: the ``key`` that it is stored under, its attribute, and the other keys of raw data."""
+
+    key: str
+    attribute: str
+    default: Any
+    hidden: bool = False
+    aliases: tuple[str, ...] = ()
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether it has a default that is the same each time."""
+        return self.default is not REQUIRED and self.default is not COMPUTED
+
+
+class Layout:
+    """The fields of a dataclass, and the base of the other libraries' layouts.
+
+    The fields of a ``positional`` class are stored as a list. ``constants`` are stored before them.
+    """
+
+    positional = False
+    knows_unset = False
+
+    def __init__(self, kind: Any) -> None:
+        self.kind = kind
+        self.name: str = kind.__name__.partition("[")[0]
+        self.tag = RECORD + self.name
+        self.constants: dict[str, Any] = {}
+        self.fields = self._fields()
+        self._attributes = frozenset(field.attribute for field in self.fields)
+
+    def _fields(self) -> list[Field]:
+        infos = getattr(self.kind, "__pydantic_fields__", {})
+        return [
+            _pydantic_field(each.name, infos[each.name])
+            if each.name in infos
+            else Field(
+                each.name,
+                each.name,
+                _default(each.default, each.default_factory, dataclasses.MISSING),
+            )
+            for each in dataclasses.fields(self.kind)
+        ]
+
+    def types(self) -> Mapping[str, Any]:
+        """Return the declared types of the fields, by attribute."""
+        hints = dict(hints_of(self.kind))
+        for base in self.kind.__mro__:  # `class Orders(Page[Order])` says what `Page` holds.
+            for generic in vars(base).get("__orig_bases__", ()):
+                if given := arguments_of(generic):
+                    own = hints_of(typing.get_origin(generic))
+                    hints |= {name: with_arguments(hints[name], given) for name in own}
+        return hints
+
+    def unset(self, _value: Any) -> Collection[str]:
+        """Return the fields that were not given when the object was made, if the library knows."""
+        return ()
+
+    def extras(self, _value: Any) -> Mapping[str, Any]:
+        """Return what an object was given beside its fields."""
+        return {}
+
+    def attributes(self, value: Any) -> Mapping[str, Any]:
+        """Return the attributes of an object that are not fields: what ``__post_init__`` set, for example."""
+        own = getattr(value, "__dict__", None)
+        if not own or own.keys() <= self._attributes:
+            return {}
+        return {
+            name: item
+            for name, item in own.items()
+            if name not in self._attributes
+            and name not in ("__orig_class__", "_attrs_cached_hash")
+            and not isinstance(getattr(self.kind, name, None), functools.cached_property)
+        }
+
+    def build(
+        self,
+        fields: dict[str, Any],
+        _unset: Collection[str],
+        extras: Mapping[str, Any],
+        attributes: Mapping[str, Any],
+    ) -> Any:
+        """Return the object that has these fields, by attribute."""
+        value = self._blank()
+        for name, item in {**fields, **extras, **attributes}.items():
+            _set(value, name, item)
+        return value
+
+    def _blank(self) -> Any:
+        try:
+            return object.__new__(self.kind)
+        except TypeError:  # It has a built-in base, such as `Exception`.
+            return self.kind.__new__(self.kind)
+
+
+class _Attrs(Layout):
+    def _fields(self) -> list[Field]:
+        return [Field(each.name, each.name, self._of(each)) for each in self.kind.__attrs_attrs__]
+
+    @staticmethod
+    def _of(attribute: Any) -> Any:
+        default = attribute.default
+        if repr(default) == "NOTHING":
+            return REQUIRED
+        if type(default).__name__ == "Factory":
+            return COMPUTED if default.takes_self else _made_by(default.factory)
+        return default if attribute.converter is None or default is None else COMPUTED
+
+    def types(self) -> Mapping[str, Any]:
+        given = {each.name: each.type for each in self.kind.__attrs_attrs__ if each.type}
+        return {**given, **super().types()}
+
+    def _blank(self) -> Any:
+        value = super()._blank()
+        if "_attrs_cached_hash" in getattr(
+            getattr(self.kind.__hash__, "__code__", None), "co_names", ()
+        ):
+            _set(value, "_attrs_cached_hash", None)
+        return value
+
+
+class _NamedTuple(Layout):
+    positional = True
+
+    def _fields(self) -> list[Field]:
+        defaults = self.kind._field_defaults
+        return [Field(name, name, defaults.get(name, REQUIRED)) for name in self.kind._fields]
+
+    def build(self, fields: dict[str, Any], *_: Any) -> Any:
+        return tuple.__new__(self.kind, fields.values())
+
+
+class _Struct(Layout):
+    def _fields(self) -> list[Field]:
+        kind, config = self.kind, self.kind.__struct_config__
+        self.positional = config.array_like
+        if config.tag is not None:
+            self.constants[config.tag_field] = config.tag
+        return [
+            Field(
+                each.encode_name,
+                each.name,
+                _default(each.default, each.default_factory, msgspec.NODEFAULT),
+            )
+            for each in msgspec.structs.fields(kind)
+        ]
+
+    @functools.cached_property
+    def _silent(self) -> Any:
+        """A subclass without ``__post_init__``: msgspec has no way to make a struct that skips it."""
+        return type(self.kind)(self.name, (self.kind,), {"__post_init__": lambda _: None})
+
+    def build(  # type: ignore[override]
+        self, fields: dict[str, Any], _unset: Any, _extras: Any, attributes: Mapping[str, Any]
+    ) -> Any:
+        if hasattr(self.kind, "__post_init__"):
+            value = self._silent(**fields)
+            vars(object)["__class__"].__set__(value, self.kind)
+        else:
+            value = self.kind(**fields)
+        if attributes:
+            vars(value).update(attributes)
+        return value
+
+
+class _Model(Layout):
+    knows_unset = True
+
+    def _fields(self) -> list[Field]:
+        if not self.kind.__pydantic_complete__:
+            self.kind.model_rebuild(raise_errors=False)
+        self._is_root = self.kind.__pydantic_root_model__
+        self._is_open = self.kind.model_config.get("extra") == "allow"
+        self._private = self.kind.__private_attributes__
+        return [_pydantic_field(*each) for each in self.kind.model_fields.items()]
+
+    def types(self) -> Mapping[str, Any]:
+        found = {name: info.annotation for name, info in self.kind.model_fields.items()}
+        if self.kind.model_config.get("use_enum_values"):
+            return {name: replaced(kind, _or_its_values) for name, kind in found.items()}
+        return found
+
+    def unset(self, value: Any) -> Collection[str]:
+        return self._attributes - value.__pydantic_fields_set__  # type: ignore[no-any-return]
+
+    def extras(self, value: Any) -> Mapping[str, Any]:
+        return value.__pydantic_extra__ or {}
+
+    def attributes(self, value: Any) -> Mapping[str, Any]:
+        found = super().attributes(value)
+        if not self._private:
+            return found
+        private = {
+            name: item
+            for name, item in (value.__pydantic_private__ or {}).items()
+            if name not in self._private or not is_default(item, self._private[name].default)
+        }
+        return {**found, **private}
+
+    def build(
+        self,
+        fields: dict[str, Any],
+        unset: Collection[str],
+        extras: Mapping[str, Any],
+        attributes: Mapping[str, Any],
+    ) -> Any:
+        value = object.__new__(self.kind)
+        _set(value, "__dict__", fields)
+        _set(value, "__pydantic_fields_set__", {*fields, *extras}.difference(unset))
+        private = None
+        if self._private:
+            private = {
+                name: deepcopy(each.default)
+                for name, each in self._private.items()
+                if not _is_undefined(each.default)
+            }
+            private |= {name: item for name, item in attributes.items() if name in self._private}
+        if attributes:
+            fields |= {name: item for name, item in attributes.items() if name not in self._private}
+        if not self._is_root:
+            _set(value, "__pydantic_extra__", dict(extras) if self._is_open or extras else None)
+        if private is not None or not self._is_root:
+            _set(value, "__pydantic_private__", private)
+        return value
+
+
+@cached
+def layout_of(kind: Any) -> Layout | None:
+    """Return the layout of a class of records; None for any other type."""
+    if not isinstance(kind, type):
+        return None
+    if dataclasses.is_dataclass(kind):
+        return Layout(kind)
+    if hasattr(kind, "__attrs_attrs__"):
+        return _Attrs(kind)
+    if issubclass(kind, msgspec.Struct):
+        return _Struct(kind)
+    if issubclass(kind, tuple) and hasattr(kind, "_field_defaults"):
+        return _NamedTuple(kind)
+    return _Model(kind) if hasattr(kind, "__pydantic_root_model__") else None
+
+
+def is_root(kind: Any) -> bool:
+    """Return whether a class is a Pydantic model of one value, which is stored as that value."""
+    return bool(getattr(kind, "__pydantic_root_model__", False))
+
+
+# ------------------------------------------------------------------ defaults
+def is_default(value: Any, default: Any) -> bool:
+    """Return whether a field holds its constant default."""
+    return value is default or (type(value) is type(default) and (value == default) is True)
+
+
+def _default(default: Any, factory: Any, missing: object) -> Any:
+    if factory is not missing:
+        return _made_by(factory)
+    return REQUIRED if default is missing else default
+
+
+def _made_by(factory: Any) -> Any:
+    """Return what a default factory makes if that is the same each time, else `COMPUTED`."""
+    code = getattr(factory, "__code__", None)
+    if code is not None:
+        constant = not (code.co_names or code.co_freevars or code.co_argcount)
+    elif any(factory is each for each in _EMPTY):
+        constant = True
+    else:
+        layout = layout_of(factory) if isinstance(factory, type) else None
+        constant = layout is not None and all(field.is_constant for field in layout.fields)
+    return factory() if constant else COMPUTED
+
+
+def _is_undefined(default: Any) -> bool:
+    return type(default).__name__ == "PydanticUndefinedType"
+
+
+def _pydantic_field(name: str, info: Any) -> Field:
+    if info.default_factory is not None:
+        default = _made_by(info.default_factory)
+    else:
+        default = REQUIRED if _is_undefined(info.default) else info.default
+    others = (info.alias, info.validation_alias, *getattr(info.validation_alias, "choices", ()))
+    aliases = tuple(each for each in others if isinstance(each, str))
+    return Field(name, name, default, bool(info.exclude), aliases)
+
+
+# ------------------------------------------------------------------ generic types
+def arguments_of(kind: Any) -> dict[Any, Any]:
+    """Return what the type variables of a generic class or alias stand for in ``Page[Order]``."""
+    origin = typing.get_origin(kind)
+    variables = getattr(origin, "__parameters__", None) or getattr(origin, "__type_params__", ())
+    if not isinstance(variables, tuple):
+        return {}
+    return dict(zip(variables, typing.get_args(kind), strict=False))
+
+
+def with_arguments(kind: Any, given: Mapping[Any, Any]) -> Any:
+    """Return a type with its type variables replaced."""
+    if not given:
+        return kind
+    return replaced(
+        kind, lambda part: given.get(part, part) if type(part) is typing.TypeVar else part
+    )
+
+
+def replaced(kind: Any, change: Callable[[Any], Any]) -> Any:
+    """Return a type with ``change`` applied to each type that it is made of."""
+    origin, parts = typing.get_origin(kind), typing.get_args(kind)
+    if origin is typing.Annotated:
+        return replaced(parts[0], change)
+    if origin is Literal or not parts:
+        return change(kind)
+    inner = tuple(replaced(part, change) for part in parts)
+    if inner == parts:
+        return kind
+    return (typing.Union if origin is types.UnionType else origin)[inner]
+
+
+def _or_its_values(kind: Any) -> Any:
+    """Return the type of what a model with ``use_enum_values`` holds for an enum."""
+    literal = typing.get_origin(kind) is Literal
+    is_enum = isinstance(kind, type) and issubclass(kind, Enum)
+    members = typing.get_args(kind) if literal else tuple(kind) if is_enum else ()
+    values = tuple(each.value for each in members if isinstance(each, Enum))
+    return kind | Literal[values] if values else kind

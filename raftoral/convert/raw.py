@@ -1,0 +1,142 @@
+"""Raw data as a declared type: the one place where the application's validators run.
+
+Raw data is what JSON can hold, or a `dict` that a caller passes for a model. It may have objects inside,
+which are not validated again.
+"""
+
+from __future__ import annotations
+
+import inspect
+import types
+import typing
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from typing import Any, Final, TypeAlias
+
+from raftoral.convert.classes import custom_of
+from raftoral.convert.hints import hints_of
+from raftoral.convert.json import relaxed
+from raftoral.convert.layouts import arguments_of, is_root, layout_of, with_arguments
+from raftoral.convert.places import Unfit, step_to
+from raftoral.convert.reading import from_plain
+from raftoral.errors import InvalidInput
+from raftoral.tagged import BUILTIN, NUMBER, Tagged, outer_tag
+
+Read: TypeAlias = Callable[[Any, Any], Any]
+
+_AT: Final = "$"
+_QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
+
+
+def validated(value: Any, kind: Any, read: Read) -> Any:
+    """Return raw data as the type ``kind``; ``read`` returns a stored part of it as a type."""
+    try:
+        return from_plain(relaxed(_prepared(value, [kind], read), kind, _AT), kind, _AT)
+    except InvalidInput as error:
+        place, _, reason = str(error).partition(": ")
+        raise (Unfit(reason, place[1:]) if place[:1] == _AT else Unfit(str(error))) from None
+
+
+def key(text: str, kind: Any) -> Any:
+    """Return the key of a JSON object as the declared type."""
+    try:
+        (found,) = from_plain({text: None}, types.GenericAlias(dict, (kind, type(None))))
+    except InvalidInput as error:
+        raise Unfit(str(error)) from None
+    return found
+
+
+def behind(kind: Any) -> Any:
+    """Return what another name for a type stands for, one step; any other type as it is."""
+    origin = typing.get_origin(kind)
+    if isinstance(kind, typing.TypeVar):
+        if kind.__constraints__:
+            return typing.Union[kind.__constraints__]  # noqa: UP007 - it has any number of them
+        return kind.__bound__ or Any
+    if origin is typing.Annotated or getattr(origin, "_name", "") in _QUALIFIERS:
+        return typing.get_args(kind)[0]
+    if isinstance(origin or kind, type):
+        return kind
+    if hasattr(origin or kind, "__value__"):
+        return with_arguments((origin or kind).__value__, arguments_of(kind))
+    return getattr(kind, "__supertype__", kind)
+
+
+def required_keys(kind: Any) -> set[str]:
+    """Return the keys that a `TypedDict` needs; the class itself does not know if its annotations are texts."""
+    texts = {name: str(each) for name, each in inspect.get_annotations(kind).items()}
+    return {name for name in kind.__required_keys__ if "NotRequired[" not in texts.get(name, "")}
+
+
+def _prepared(value: Any, kinds: list[Any], read: Read) -> Any:
+    """Return stored raw data as a validator takes it. ``kinds`` are the types that it may be meant as."""
+    if not isinstance(value, (Tagged, list, dict)):
+        return value
+    kinds, tag = _members(kinds), outer_tag(value)
+    if tag == NUMBER:
+        loose = any(kind in (Any, object, float) for kind in kinds) and Decimal not in kinds
+        return read(value, Any) if loose else Decimal(value)  # type: ignore[arg-type]
+    if tag[:1] not in ("", BUILTIN):
+        return read(value, typing.Union[tuple(kinds or [Any])])  # noqa: UP007
+    if isinstance(value, dict) and getattr(value, "extra", None) is None:
+        pairs = value.items()
+        return {key: _part(item, key, kinds, read) for key, item in pairs}
+    if isinstance(value, list) and tag in ("", "$tuple"):
+        items = [_part(item, at, kinds, read) for at, item in enumerate(value)]
+        return tuple(items) if tag and Any in kinds else items
+    try:
+        return read(value, Any)
+    except Unfit:
+        return read(value, typing.Union[tuple(kinds or [Any])])  # noqa: UP007
+
+
+def _part(value: Any, key: str | int, kinds: list[Any], read: Read) -> Any:
+    if not isinstance(value, (Tagged, list, dict)):
+        return value
+    try:
+        return _prepared(value, [one for kind in kinds for one in _inside(kind, key)], read)
+    except Unfit as unfit:
+        raise unfit.inside(step_to(key)) from None
+
+
+def _members(kinds: list[Any]) -> list[Any]:
+    """Return types without unions and other names."""
+    found, waiting = [], [*kinds]
+    while waiting:
+        kind = waiting.pop(0)
+        if typing.get_origin(kind) in (typing.Union, types.UnionType):
+            waiting += typing.get_args(kind)
+        elif (other := behind(kind)) is not kind:
+            waiting.append(other)
+        elif kind not in found:
+            found.append(Any if isinstance(kind, (str, typing.ForwardRef)) else kind)
+    return found
+
+
+def _inside(kind: Any, key: str | int) -> list[Any]:
+    """Return the types that the part of a value at ``key`` may have."""
+    outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
+    if kind is Any or kind is object:
+        return [Any]
+    if (custom := custom_of(outer)) is not None:
+        return [one for each in _members([custom.stored]) for one in _inside(each, key)]
+    if (layout := layout_of(outer)) is not None:
+        declared, given = layout.types(), arguments_of(kind)
+        if is_root(outer):
+            return [one for each in _members([declared["root"]]) for one in _inside(each, key)]
+        found = [
+            with_arguments(declared.get(field.attribute, Any), given)
+            for at, field in enumerate(layout.fields, len(layout.constants))
+            if key in (field.key, at, *field.aliases)
+        ]
+        is_open = getattr(outer, "model_config", {}).get("extra") == "allow"
+        return found or [Any] * is_open
+    if hasattr(outer, "__required_keys__"):
+        return [with_arguments(hints_of(outer).get(str(key), Any), arguments_of(kind))]
+    if not isinstance(outer, type) or not hasattr(outer, "__iter__") or outer in (str, bytes):
+        return []
+    if issubclass(outer, Mapping):
+        return [parts[1] if len(parts) == 2 else Any]
+    if outer is tuple and parts and parts[-1] is not Ellipsis:
+        return [each for at, each in enumerate(parts) if at == key]
+    return [parts[0] if parts else Any]

@@ -1,0 +1,744 @@
+"""Stored values with tags as the types that the code declares.
+
+Each type gets one reader, built when it is first needed. Objects are rebuilt from their fields, so none of the
+application's code runs for them. What is not yet of the declared type is raw data: `raftoral.convert.raw`
+validates it.
+"""
+
+from __future__ import annotations
+
+import collections.abc as abc
+import inspect
+import types
+import typing
+from collections import Counter, OrderedDict, defaultdict, deque
+from copy import deepcopy
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from itertools import zip_longest
+from math import isfinite
+from pathlib import Path
+from typing import Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from raftoral.convert import raw
+from raftoral.convert.classes import cached, custom_of, is_text, registered
+from raftoral.convert.hints import hints_of, type_text
+from raftoral.convert.layouts import (
+    COMPUTED,
+    Field,
+    Layout,
+    arguments_of,
+    is_default,
+    is_root,
+    layout_of,
+    with_arguments,
+)
+from raftoral.convert.places import Unfit, step_to
+from raftoral.convert.storing import FACTORIES, holds_objects
+from raftoral.errors import UsageError
+from raftoral.tagged import (
+    BUILTIN,
+    CARRIERS,
+    CONVERTED,
+    DUMPED,
+    FOREIGN,
+    HIDDEN,
+    IMPLIED,
+    MEMBER,
+    MOMENT,
+    NUMBER,
+    RECORD,
+    SPAN,
+    SPELLED,
+    UNDECLARED,
+    UNSET,
+    Moment,
+    Tagged,
+    TaggedList,
+    TaggedMap,
+    marks_of,
+    outer_tag,
+    payload_of,
+    tagged,
+    unwrapped,
+    without,
+)
+from raftoral.values import Money
+
+Reader: TypeAlias = abc.Callable[[Any, int], Any]
+
+ENTERING: Final = 1
+"""The value is not stored yet: an object has to be of the declared class."""
+STRICT: Final = 2
+"""Raw data is not converted."""
+LENIENT: Final = 4
+"""Fields that the class does not have are ignored."""
+
+_ATOMS: Final = frozenset(
+    {type(None), bool, int, float, str, bytes, bytearray, Decimal, Money, datetime, timedelta, date, time}
+)  # fmt: skip
+_SEQUENCES: Final[dict[str, Any]] = {
+    "$tuple": tuple, "$set": set, "$frozenset": frozenset, "$deque": deque,
+}  # fmt: skip
+_ABSTRACT: Final = {
+    abc.Sequence: list, abc.MutableSequence: list, abc.Collection: list, abc.Iterable: list,
+    abc.Set: set, abc.MutableSet: set, abc.Mapping: dict, abc.MutableMapping: dict,
+}  # fmt: skip
+_MISSING: Final = object()
+
+
+def reader_of(kind: Any) -> Reader:
+    """Return the function that reads stored values as a type."""
+    try:
+        hash(kind)
+    except TypeError:
+        return _reader(kind)
+    return _cached_reader(kind)
+
+
+def _later(kind: Any) -> Reader:
+    """Return a reader that is built at its first use: a type may contain itself."""
+    return lambda value, mode: reader_of(kind)(value, mode)
+
+
+def _reader(kind: Any) -> Reader:
+    origin, parts = typing.get_origin(kind), typing.get_args(kind)
+    outer = origin or kind
+    if kind in (Any, object, inspect.Parameter.empty) or isinstance(kind, (str, typing.ForwardRef)):
+        return untyped
+    if kind is None:
+        return _atom(type(None))
+    if origin is typing.Annotated:
+        return _annotated(kind)
+    if origin in (typing.Union, types.UnionType):
+        return _union(kind, parts)
+    if origin is Literal:
+        return _literal(kind, parts)
+    if (behind := raw.behind(kind)) is not kind:
+        return _later(behind)
+    if not isinstance(outer, type):
+        return _other(kind)
+    if outer in _ATOMS:
+        return _atom(outer)
+    if custom_of(outer) is not None:
+        return _custom(outer)
+    if issubclass(outer, Enum):
+        return _enum(outer)
+    if (layout := layout_of(outer)) is not None:
+        return _Record(kind, layout).read
+    if typing.is_typeddict(outer) or hasattr(outer, "__required_keys__"):
+        return _typed_dict(kind, outer)
+    if _ABSTRACT.get(outer, outer) in (dict, OrderedDict, Counter, defaultdict):
+        return _mapping(kind, outer, parts)
+    if outer in _ABSTRACT or outer in (list, *_SEQUENCES.values()):
+        return _sequence(kind, outer, parts)
+    return _text(outer) if is_text(outer) else _other(kind)
+
+
+_cached_reader: Final = cached(_reader)
+
+
+# ------------------------------------------------------------------ without a declared type
+def untyped(value: Any, mode: int = 0) -> Any:
+    """Return a stored value as far as it says itself what it is; objects as their plain data."""
+    kind = type(value)
+    if kind is list:
+        return _each(untyped, value, mode)
+    if kind is dict:
+        return _values(untyped, value, mode)
+    if not isinstance(value, Tagged):
+        return value
+    sort = value.tag[:1]
+    if sort not in ("", BUILTIN):
+        if mode & ENTERING:
+            raise Unfit(_undeclared(value))
+        if sort == RECORD and kind is TaggedMap:
+            return _values(untyped, dict(without(value, HIDDEN)), mode)
+        return untyped(_inner(value), mode)
+    if kind is TaggedMap:
+        return _rebuilt(value, _pairs(value, untyped, untyped, mode))
+    if kind is TaggedList:
+        return _collected(_SEQUENCES.get(value.tag, list), _each(untyped, value, mode), value)
+    try:
+        return _BUILTINS[value.tag](value)
+    except (KeyError, ValueError, TypeError, ArithmeticError):
+        raise Unfit(f"this is no stored `{value.tag[1:40]}`") from None
+
+
+def _inner(value: Any) -> Any:
+    """Return what is under the outermost tag; a container keeps its order and its keys."""
+    if outer_tag(value) == value.tag and value.tag[:1] == FOREIGN and type(value) is TaggedMap:
+        return tagged("", dict(value), value.extra)
+    return unwrapped(value)
+
+
+def _undeclared(value: Any) -> str:
+    name = outer_tag(value)[1:]
+    if type(value) is Moment and value.tag[:1] == FOREIGN:
+        return f"the time zone `{name}` has no name to store; use `astimezone(ZoneInfo(...))`"
+    if value.tag[:1] == FOREIGN:
+        return f"`{name}` would come back as another type; pass a plain `dict` or `list`"
+    return (
+        f"`{name}` would come back as plain data, since no type is declared here; declare `{name}`"
+    )
+
+
+def _moment(value: Any) -> datetime:
+    moment = datetime.combine(value.date(), value.timetz())
+    if value.extra is None:
+        return moment
+    name, fold = value.extra
+    moment = moment.replace(fold=fold)
+    if not name or (offset := moment.utcoffset()) is None:
+        return moment
+    if (zone := _zone(name)) is not None:
+        for local in (moment.replace(tzinfo=zone, fold=each) for each in (fold, 1 - fold)):
+            if local.utcoffset() == offset:
+                return local
+    return moment.replace(tzinfo=timezone(offset, name))  # This node's zone data differs.
+
+
+def _zone(name: str) -> Any:
+    from zoneinfo import ZoneInfo
+
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        return None
+
+
+def _time(value: Any) -> time:
+    name, fold = value.extra or ("", 0)
+    found = time.fromisoformat(value).replace(fold=fold)
+    if name and (zone := _zone(name)) is not None:
+        return found.replace(tzinfo=zone)
+    if name and found.tzinfo is None:
+        raise Unfit(f"this node does not know the time zone `{name:.60}`; install `tzdata`")
+    return found
+
+
+def _uuid(value: str) -> Any:
+    from uuid import UUID
+
+    return UUID(value)
+
+
+def _number(value: Any) -> float | Decimal:
+    number = float(value)
+    return number if isfinite(number) else Decimal(value)
+
+
+_BUILTINS: Final[dict[str, abc.Callable[[Any], Any]]] = {
+    **SPELLED,
+    "": payload_of,
+    MOMENT: _moment,
+    SPAN: lambda value: timedelta(value.days, value.seconds, value.microseconds),
+    NUMBER: _number,
+    "$date": date.fromisoformat,
+    "$time": _time,
+    "$bytearray": bytearray,
+    "$Path": lambda value: Path(str(value)),
+    "$UUID": _uuid,
+}
+
+
+# ------------------------------------------------------------------ what is not of the declared type
+def _converted(value: Any, kind: Any, mode: int) -> Any:
+    """Return raw data as the declared type; refuse a value that is of another type."""
+    tag = outer_tag(value)
+    if tag[:1] == MEMBER and kind in (str, int) and not mode & STRICT:
+        value, tag = unwrapped(value), ""
+    if mode & STRICT or tag not in ("", NUMBER, "$tuple", "$text", "$int"):
+        raise _mismatch(value, kind)
+    return raw.validated(value, kind, lambda part, its: reader_of(its)(part, mode))
+
+
+def _mismatch(value: Any, kind: Any) -> Unfit:
+    tag = outer_tag(value)
+    if type(value) is Moment and tag[:1] == FOREIGN:
+        return Unfit(_undeclared(value))
+    name = tag[1:] or ("dict" if isinstance(value, dict) else type(value).__name__)
+    advice = ""
+    if tag[:1] in (RECORD, DUMPED):
+        advice = f"; it would not come back as `{name}`. Declare that class, or pass plain data"
+    return Unfit(f"Expected `{type_text(kind)}`, got `{name}`{advice}")
+
+
+# ------------------------------------------------------------------ atoms
+def _atom(kind: Any) -> Reader:
+    def read(value: Any, mode: int) -> Any:
+        if type(value) is kind:
+            return value
+        tag = outer_tag(value)
+        if tag[:1] == BUILTIN and tag != NUMBER and not isinstance(value, (list, dict)):
+            found = untyped(value)
+            if type(found) is kind:
+                return found
+            if kind is bytes and type(found) is bytearray and not mode & STRICT:
+                return bytes(found)
+        if (
+            type(value) is Moment
+            and tag[:1] == FOREIGN
+            and kind is datetime
+            and not mode & ENTERING
+        ):
+            return untyped(value)
+        found = _converted(value, kind, mode)
+        given = untyped(value) if tag == "$int" else value
+        if (
+            kind is float
+            and type(given) in (int, Decimal)
+            and given not in (found, Decimal(repr(found)))
+        ):
+            raise Unfit("a `float` cannot hold this number exactly; declare `int` or `Decimal`")
+        return found
+
+    return read
+
+
+def _text(kind: Any) -> Reader:
+    def read(value: Any, mode: int) -> Any:
+        tag = outer_tag(value)
+        if not isinstance(value, str) or tag[:1] not in (BUILTIN, CONVERTED):
+            return _converted(value, kind, mode)
+        if tag[:1] == BUILTIN:
+            if isinstance(found := untyped(value), kind):
+                return found
+        elif tag[1:] == kind.__name__ or (tag[1:] in _subclass_names(kind) and not mode & STRICT):
+            try:
+                return kind(str(value))
+            except (ValueError, KeyError, TypeError) as error:
+                raise Unfit(f"{value!r:.60} is no `{kind.__name__}`: {error}") from None
+        raise _mismatch(value, kind)
+
+    return read
+
+
+def _subclass_names(kind: type) -> set[str]:
+    found = kind.__subclasses__()
+    return {each.__name__ for each in found}.union(*map(_subclass_names, found))
+
+
+def _is_other_class(value: Any, tag: str, mode: int) -> bool:
+    """Return whether an object is of another class than ``tag`` names; that of a stored one may be renamed."""
+    own = outer_tag(value)
+    return own[:1] != tag[:1] or (own != tag and bool(mode & (ENTERING | STRICT)))
+
+
+def _has_no_tag(value: Any) -> bool:
+    """Return whether a value is of a type that stays without a tag whatever it stands for."""
+    return not isinstance(value, Tagged) and type(value) not in CARRIERS
+
+
+def _enum(kind: Any) -> Reader:
+    tag = MEMBER + kind.__name__
+
+    def read(value: Any, mode: int) -> Any:
+        if _is_other_class(value, tag, mode) and not _has_no_tag(value):
+            return _converted(value, kind, mode)
+        inner = untyped(unwrapped(value))
+        try:
+            member = kind(inner)
+        except (ValueError, TypeError):
+            member = None
+        if (
+            member is None
+            or member.value != inner
+            or (type(inner) is bool) != (type(member.value) is bool)
+        ):
+            raise Unfit(f"`{kind.__name__}` has no member with the value {inner!r:.60}")
+        return member
+
+    return read
+
+
+def _literal(kind: Any, allowed: tuple[Any, ...]) -> Reader:
+    readers = [reader_of(each) for each in dict.fromkeys(map(type, allowed))]
+
+    def read(value: Any, mode: int) -> Any:
+        for how in (mode | STRICT, mode):
+            for reader in readers:
+                try:
+                    found = reader(value, how)
+                except Unfit:
+                    continue
+                if any(is_default(found, each) for each in allowed):
+                    return found
+        raise Unfit(f"Invalid enum value {untyped(value)!r:.60}; expected `{type_text(kind)}`")
+
+    return read
+
+
+def _custom(kind: Any) -> Reader:
+    custom, tag = custom_of(kind), CONVERTED + registered(kind).__name__
+    assert custom is not None
+    inner = _later(custom.stored)
+
+    def read(value: Any, mode: int) -> Any:
+        if not _is_other_class(value, tag, mode):
+            value = unwrapped(value)
+        elif (mode & STRICT and not _has_no_tag(value)) or outer_tag(value)[:1] == CONVERTED:
+            raise _mismatch(value, kind)
+        found = inner(value, mode & ~STRICT)
+        try:
+            return custom.read(found)
+        except Exception as error:
+            raise Unfit(f"{type(error).__name__}: {error}") from None
+
+    return read
+
+
+def _other(kind: Any) -> Reader:
+    """Return the reader of a type that has no form of its own: a protocol, a marker such as `EmailStr`."""
+    is_marker = getattr(kind, "__module__", "").startswith("pydantic.")
+
+    def read(value: Any, mode: int) -> Any:
+        if outer_tag(value)[:1] == DUMPED:
+            return _dumped(value, kind, mode)
+        if is_marker and not hasattr(kind, "get_secret_value"):
+            return untyped(value, mode)
+        if not hasattr(kind, "model_validate") and not holds_objects(value):
+            found = untyped(value)
+            try:
+                if isinstance(found, kind):
+                    return found
+            except TypeError:
+                pass  # It is no class; validation says so.
+        return _converted(value, kind, mode)
+
+    return read
+
+
+def _dumped(value: Any, kind: Any, mode: int) -> Any:
+    name = (typing.get_origin(kind) or kind).__name__.partition("[")[0]
+    if _is_other_class(value, DUMPED + name, mode):
+        raise _mismatch(value, kind)
+    return raw.validated(unwrapped(value), kind, lambda part, its: reader_of(its)(part, 0))
+
+
+def _annotated(kind: Any) -> Reader:
+    inner = reader_of(kind.__origin__)
+    if not any(isinstance(each, msgspec.Meta) for each in kind.__metadata__):
+        return inner
+
+    def read(value: Any, mode: int) -> Any:
+        if mode & ENTERING and not holds_objects(value):
+            found = raw.validated(value, kind, lambda part, its: reader_of(its)(part, mode))
+            if not mode & STRICT:
+                return found
+        return inner(value, mode)
+
+    return read
+
+
+def _union(kind: Any, parts: tuple[Any, ...]) -> Reader:
+    # Equal unions share a reader, so the order in which they are written must not matter.
+    others = sorted((part for part in parts if part is not type(None)), key=type_text)
+    readers = [*map(reader_of, others)]
+    optional = len(others) < len(parts)
+
+    def read(value: Any, mode: int) -> Any:
+        if value is None and optional:
+            return None
+        if len(readers) == 1:
+            return readers[0](value, mode)
+        for reader in readers:
+            try:
+                return reader(value, mode | STRICT)
+            except Unfit:
+                continue
+        if not mode & STRICT and not isinstance(value, list) and outer_tag(value) in ("", NUMBER):
+            try:
+                return _converted(value, kind, mode)
+            except UsageError:
+                pass  # msgspec has no such union.
+        return _one_of(kind, others, readers, value, mode)
+
+    return read
+
+
+def _one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mode: int) -> Any:
+    """Return a value as the member of a union that it fits; an object has to fit exactly one."""
+    name, found = outer_tag(value)[1:], []
+    refusal = _mismatch(value, kind)
+    for part, reader in zip(others, readers, strict=True):
+        if name and type_text(part).partition("[")[0] == name:
+            return reader(value, mode)
+    for reader in readers:
+        try:
+            found.append(reader(value, mode))
+        except Unfit as unfit:
+            refusal = unfit if unfit.place and not refusal.place else refusal
+            continue
+        if outer_tag(value)[:1] != RECORD:
+            break
+    if len(found) > 1:
+        names = " and ".join(type(each).__name__ for each in found)
+        raise Unfit(f"the stored `{name}` could be {names}")
+    if not found:
+        raise refusal
+    return found[0]
+
+
+# ------------------------------------------------------------------ containers
+def _each(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[Any]:
+    items: list[Any] = []
+    try:
+        for value in values:
+            items.append(reader(value, mode))
+    except Unfit as unfit:
+        raise unfit.inside(f"[{len(items)}]") from None
+    return items
+
+
+def _values(reader: Reader, value: abc.Mapping[str, Any], mode: int) -> dict[Any, Any]:
+    items, key = {}, ""
+    try:
+        for key, item in value.items():
+            items[key] = reader(item, mode)
+    except Unfit as unfit:
+        raise unfit.inside(step_to(key)) from None
+    return items
+
+
+def _collected(kind: Any, items: list[Any], stored: Any) -> Any:
+    try:
+        if kind is deque:
+            return deque(items, stored.extra if outer_tag(stored) == "$deque" else None)
+        return items if kind is list else kind(items)
+    except (TypeError, ValueError) as error:
+        raise Unfit(f"this is no `{kind.__name__}`: {error}") from None
+
+
+def _sequence(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
+    fixed = outer is tuple and kind not in (tuple, typing.Tuple) and parts[-1:] != (...,)  # noqa: UP006
+    readers = [*map(reader_of, parts if fixed else parts[:1] or [Any])]
+
+    def read(value: Any, mode: int) -> Any:
+        tag = outer_tag(value)
+        if not isinstance(value, list) or tag[:1] not in ("", BUILTIN, FOREIGN):
+            if isinstance(value, (str, bytes, dict)) and outer in _ABSTRACT and not parts:
+                return untyped(value, mode)
+            if tag[:1] != RECORD or not isinstance(value, list) or mode & STRICT:
+                raise _mismatch(value, outer if tag else kind)
+        container = _SEQUENCES.get(tag, list)
+        if not issubclass(container, outer) or tag[:1] in (FOREIGN, RECORD):
+            if mode & STRICT:
+                raise _mismatch(value, kind)
+            container = _ABSTRACT.get(outer, outer)
+        if not fixed:
+            return _collected(container, _each(readers[0], value, mode), value)
+        if len(value) != len(readers):
+            raise Unfit(f"Expected `array` of length {len(readers)}, got {len(value)}")
+        pairs = zip(readers, value, strict=True)
+        return tuple(_each(lambda pair, how: pair[0](pair[1], how), pairs, mode))
+
+    return read
+
+
+def _pairs(value: Any, key_reader: Reader, reader: Reader, mode: int) -> dict[Any, Any]:
+    """Return a stored map with its real keys."""
+    items = _values(reader, value, mode)
+    keys: Any = value.extra if type(value) is TaggedMap else None
+    try:
+        if keys is None:
+            keys = items
+        elif type(keys) is str:
+            keys = [int(text) if keys == "$int" else tagged(keys, text) for text in items]
+        found = dict(zip(_each(key_reader, keys, mode), items.values(), strict=True))
+    except Unfit as unfit:
+        raise Unfit(f"a key does not fit: {unfit.reason}") from None
+    except (ValueError, TypeError):
+        raise Unfit("the keys of this map are damaged") from None
+    if len(found) < len(items):
+        raise Unfit("two keys of this map become the same key")
+    return found
+
+
+def _rebuilt(stored: Any, items: dict[Any, Any]) -> Any:
+    """Return the items of a map in the class of map that it was."""
+    name, _, factory = outer_tag(stored).partition(":")
+    if name == "$defaultdict":
+        return defaultdict(FACTORIES.get(factory), items)
+    return (
+        OrderedDict(items)
+        if name == "$OrderedDict"
+        else Counter(items)
+        if name == "$Counter"
+        else items
+    )
+
+
+def _mapping(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
+    key_kind, item_kind = (*parts, Any, Any)[:2]
+    key_reader, reader = reader_of(key_kind), reader_of(item_kind)
+
+    def read_key(key: Any, mode: int) -> Any:
+        try:
+            return key_reader(key, mode)
+        except Unfit:
+            if mode & STRICT or type(key) is not str:
+                raise
+            return raw.key(key, key_kind)
+
+    def read(value: Any, mode: int) -> Any:
+        if type(value) is dict and key_kind is str and outer is dict:
+            return _values(reader, value, mode)
+        sort = outer_tag(value)[:1]
+        if not isinstance(value, dict) or sort not in ("", BUILTIN, FOREIGN):
+            if not isinstance(value, dict) or mode & (ENTERING | STRICT):
+                raise _mismatch(value, kind)
+            value = dict(without(value, HIDDEN))
+        found = _rebuilt(value, _pairs(value, read_key, reader, mode))
+        if isinstance(found, outer) and sort != FOREIGN:
+            return found
+        if mode & STRICT or outer is defaultdict:
+            raise _mismatch(value, kind)
+        return _ABSTRACT.get(outer, outer)(found)
+
+    return read
+
+
+def _typed_dict(kind: Any, outer: Any) -> Reader:
+    given = arguments_of(kind)
+    readers = {key: _later(with_arguments(each, given)) for key, each in hints_of(outer).items()}
+    required = sorted(raw.required_keys(outer))
+
+    def read(value: Any, mode: int) -> Any:
+        if not isinstance(value, dict) or outer_tag(value)[:1] not in ("", BUILTIN, FOREIGN):
+            raise _mismatch(value, kind)
+        if getattr(value, "extra", None) is not None:
+            raise Unfit(f"the keys of `{outer.__name__}` are texts")
+        for key in required:
+            if key not in value:
+                raise Unfit(f"Object missing required field `{key}`").inside(
+                    "", f"{outer.__name__}.{key}"
+                )
+        found, key = {}, ""
+        try:
+            for key, item in value.items():
+                found[key] = readers.get(key, untyped)(item, mode)
+        except Unfit as unfit:
+            raise unfit.inside(f".{key}", f"{outer.__name__}.{key}") from None
+        return found
+
+    return read
+
+
+# ------------------------------------------------------------------ objects
+class _Record:
+    """The reader of one class of records."""
+
+    def __init__(self, kind: Any, layout: Layout) -> None:
+        self._kind = kind
+        self._layout = layout
+        self._plan: list[tuple[str, str, Any, Reader, Field]] | None = None
+        self._keys = {*layout.constants, *(field.key for field in layout.fields)}
+
+    def _planned(self) -> list[tuple[str, str, Any, Reader, Field]]:
+        """Return for each field key, attribute, the type that needs no reader, and the reader."""
+        kinds, given = self._layout.types(), arguments_of(self._kind)
+        plan = []
+        for field in self._layout.fields:
+            kind = with_arguments(kinds.get(field.attribute, Any), given)
+            plan.append((field.key, field.attribute, kind, reader_of(kind), field))
+        self._plan = plan
+        return plan
+
+    def read(self, value: Any, mode: int) -> Any:
+        layout = self._layout
+        if type(value) is not TaggedMap or value.tag != layout.tag:
+            if outer_tag(value)[:1] == DUMPED:
+                return _dumped(value, self._kind, mode)
+            if is_root(layout.kind):
+                return self._root(value, mode)
+            if _is_other_class(value, layout.tag, mode):
+                return _converted(value, self._kind, mode)
+            value = _by_name(value)
+        fields: dict[str, Any] = {}
+        missing: list[str] = []
+        for key, attribute, kind, reader, field in self._plan or self._planned():
+            item = value.get(key, _MISSING)
+            if type(item) is kind and kind is not list and kind is not dict:
+                fields[attribute] = item
+            elif item is _MISSING:
+                fields[attribute] = self._default(field)
+                missing.append(key)
+            else:
+                try:
+                    fields[attribute] = reader(item, mode)
+                except Unfit as unfit:
+                    # `count: int = None` is common, and no library checks a default.
+                    if holds_objects(item) or not is_default(untyped(item), field.default):
+                        raise unfit.inside(f".{key}", f"{layout.name}.{attribute}") from None
+                    fields[attribute] = untyped(item)
+        unset = missing
+        if value.extra is not None:
+            marked = zip(value, marks_of(value), strict=False)
+            unset = missing + [key for key, mark in marked if mark & UNSET]
+        if len(value) + len(missing) == len(self._keys):
+            return layout.build(fields, unset, {}, {})
+        return layout.build(fields, unset, *self._rest(value, mode))
+
+    def _default(self, field: Field) -> Any:
+        if field.is_constant:
+            return deepcopy(field.default)
+        why = "its default is computed" if field.default is COMPUTED else "it has no default"
+        name = f"{self._layout.name}.{field.attribute}"
+        raise Unfit(f"the value lacks this field, and {why}").inside(f".{field.key}", name)
+
+    def _rest(self, value: Any, mode: int) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the extras and the attributes of an object; refuse a field that its class has lost."""
+        extras: dict[str, Any] = {}
+        attributes: dict[str, Any] = {}
+        for key, mark in zip_longest(value, marks_of(value)[: len(value)], fillvalue=0):
+            if key in self._keys:
+                continue
+            name, marks = str(key), int(mark)
+            try:
+                if marks & UNDECLARED:
+                    self._check_undeclared(name, marks)
+                    (attributes if marks & HIDDEN else extras)[name] = untyped(value[key], mode)
+                elif not (marks & IMPLIED or mode & LENIENT):
+                    raise Unfit("the value has this field, and the class does not")  # noqa: TRY301
+            except Unfit as unfit:
+                raise unfit.inside(f".{key}", f"{self._layout.name}.{key}") from None
+        return extras, attributes
+
+    def _check_undeclared(self, name: str, marks: int) -> None:
+        """Refuse what no object of the class can have had: stored values also come from clients."""
+        kind = self._layout.kind
+        if not marks & HIDDEN:
+            allowed = getattr(kind, "model_config", {}).get("extra") == "allow"
+        else:
+            known = inspect.getattr_static(kind, name, None)
+            roomy = kind.__dictoffset__ != 0
+            allowed = roomy and not name.startswith("__") and not hasattr(known, "__get__")
+        if not allowed:
+            raise Unfit("the value has this attribute, and the class has no place for it")
+
+    def _root(self, value: Any, mode: int) -> Any:
+        layout = self._layout
+        if _is_other_class(value, CONVERTED + layout.name, mode) and not (
+            _has_no_tag(value) and (mode & STRICT or not mode & ENTERING)
+        ):
+            return _converted(value, self._kind, mode)
+        ((_, _, _, reader, _),) = self._plan or self._planned()
+        try:
+            return layout.build({"root": reader(unwrapped(value), mode)}, (), {}, {})
+        except Unfit as unfit:
+            raise unfit.inside("", f"{layout.name}.root") from None
+
+
+def _by_name(value: Any) -> Any:
+    """Return a record as a map, also one that is stored as a list."""
+    if type(value) is TaggedMap:
+        return value
+    match value.extra:
+        case [bytes(marks), *names] if type(value) is TaggedList and len(names) == len(value):
+            return tagged(value.tag, dict(zip(map(str, names), value, strict=True)), marks)
+        case _:
+            raise Unfit("this object is damaged")

@@ -1,0 +1,355 @@
+"""Python values as stored values with tags (`raftoral.tagged`).
+
+The stored form follows from the value alone, never from a declared type. So a client that does not have the
+workflow's code writes what a node would, and widening an annotation changes no bytes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from math import isfinite
+from pathlib import PosixPath
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from raftoral.codec import pack
+from raftoral.convert.classes import cached, custom_of, is_text, registered
+from raftoral.convert.layouts import Layout, is_default, is_root, layout_of
+from raftoral.convert.places import Unfit, step_to
+from raftoral.errors import InvalidInput
+from raftoral.tagged import (
+    BUILTIN,
+    CONVERTED,
+    DUMPED,
+    FOREIGN,
+    HIDDEN,
+    IMPLIED,
+    MEMBER,
+    MOMENT,
+    NUMBER,
+    SPAN,
+    UNDECLARED,
+    UNSET,
+    JsonNumber,
+    Tagged,
+    TaggedMap,
+    TaggedText,
+    essence,
+    flat,
+    tagged,
+    wrapped,
+)
+from raftoral.values import EXACT, INT_MAX, INT_MIN, Money
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+FACTORIES: Final = {kind.__name__: kind for kind in (list, dict, set, int, float, str)}
+"""What a `defaultdict` may make."""
+
+_SEQUENCES: Final = (tuple, set, frozenset, deque)
+_MAPPINGS: Final = (OrderedDict, Counter)
+_UNCHANGED: Final = frozenset({type(None), bool, bytes, Money})
+
+
+def holds_objects(stored: Any) -> bool:
+    """Return whether a stored value has a part that only a declared class brings back."""
+    if isinstance(stored, Tagged):
+        if stored.tag[:1] not in ("", BUILTIN):
+            return True
+        keys = stored.extra if type(stored) is TaggedMap else None
+        if (keys[:1] != BUILTIN) if type(keys) is str else holds_objects(keys):
+            return True
+    if isinstance(stored, dict):
+        return any(map(holds_objects, stored.values()))
+    return isinstance(stored, list) and any(map(holds_objects, stored))
+
+
+class Writer:
+    """Turns values into their stored form, or raises `Unfit`.
+
+    ``verify`` gets each object whose form is made by the application's code, with that form, and raises
+    `Unfit` if it would not come back. Without it, values are written to be compared only, never read.
+    """
+
+    def __init__(self, verify: Callable[[Any, Any], None] | None) -> None:
+        self._verify = verify
+        self._way_of = cached(self._way)
+
+    def write(self, value: Any) -> Any:
+        """Return the stored form of a value."""
+        kind = type(value)
+        if kind is str:
+            return value if value.isascii() else _text(value)
+        if kind is int:
+            return value if INT_MIN <= value <= INT_MAX else _huge(value)
+        return value if kind in _UNCHANGED else self._way_of(kind)(value)
+
+    def _way(self, kind: Any) -> Callable[[Any], Any]:
+        """Return the function that writes the objects of a class."""
+        if kind in _ATOMS:
+            return _ATOMS[kind]
+        if issubclass(kind, Tagged):
+            return lambda value: value  # A client has written it.
+        if (custom := custom_of(kind)) is not None:
+            tag = CONVERTED + registered(kind).__name__
+            return lambda value: self._verified(
+                value, wrapped(tag, self.write(custom.write(value)))
+            )
+        if issubclass(kind, Enum):
+            return lambda value: wrapped(MEMBER + kind.__name__, self.write(value.value))
+        if (layout := layout_of(kind)) is not None:
+            return self._record_way(layout)
+        if issubclass(kind, Mapping):
+            return self._mapping
+        if issubclass(kind, (list, *_SEQUENCES)):
+            return self._items if kind is list else self._sequence
+        if hasattr(kind, "model_dump"):
+            return lambda value: self._dumped(value, [value.model_dump()])
+        return _atom_way(kind)
+
+    def _verified(self, value: Any, stored: Any) -> Any:
+        if self._verify is not None:
+            self._verify(value, stored)
+        return stored
+
+    # -------------------------------------------------------------- containers
+    def _items(self, values: Iterable[Any]) -> list[Any]:
+        items: list[Any] = []
+        try:
+            for item in values:
+                items.append(self.write(item))
+        except Unfit as unfit:
+            raise unfit.inside(f"[{len(items)}]") from None
+        return items
+
+    def _sequence(self, value: Any) -> Any:
+        kind, items = type(value), self._items(value)
+        if isinstance(value, (set, frozenset)):
+            try:
+                items.sort(
+                    key=lambda item: (pack(essence(item), floats=True), pack(item, floats=True))
+                )
+            except InvalidInput as error:
+                raise Unfit(str(error)) from None
+        tag = (BUILTIN if kind in _SEQUENCES else FOREIGN) + kind.__name__
+        return tagged(tag, items, value.maxlen if kind is deque else None)
+
+    def _mapping(self, value: Mapping[Any, Any]) -> Any:
+        items, plain_keys, key = {}, True, None
+        try:
+            for key, item in value.items():
+                items[key] = self.write(item)
+                plain_keys = (
+                    plain_keys and type(key) is str and (key.isascii() or _text(key) is key)
+                )
+        except Unfit as unfit:
+            raise unfit.inside(step_to(key)) from None
+        if not plain_keys:
+            return tagged(_mapping_tag(value), *self._with_other_keys(items))
+        if type(value) is dict and (len(items) < 2 or [*items] == sorted(items)):
+            return items
+        return tagged(_mapping_tag(value), items)
+
+    def _with_other_keys(self, items: dict[Any, Any]) -> tuple[dict[str, Any], Any]:
+        """Return a map by the texts of its keys, and the real keys; only their tag if they share one."""
+        try:
+            keys = self._items(items)
+        except Unfit as unfit:
+            raise Unfit(f"a key of this map cannot be stored: {unfit.reason}") from None
+        texts = [str(flat(key, packable=True)) for key in keys]
+        if len({*texts}) < len(texts):
+            raise Unfit("two keys of this map have the same text, such as 1 and '1'; use one type")
+        tags = {
+            "$int" if type(key) is int else key.tag if _is_only_text(key) else None for key in keys
+        }
+        shared = tags.pop() if len(tags) == 1 else None
+        return dict(zip(texts, items.values(), strict=True)), shared or keys
+
+    # -------------------------------------------------------------- objects
+    def _record_way(self, layout: Layout) -> Callable[[Any], Any]:
+        write = self._root if is_root(layout.kind) else self._record
+
+        def way(value: Any) -> Any:
+            try:
+                stored = write(layout, value)
+            except Unfit as unfit:
+                try:
+                    stored = self._dumped(value, _dumps(layout, value))
+                except Unfit:
+                    raise unfit from None
+            if isinstance(stored, Tagged):
+                stored.source = value
+            return stored
+
+        return way
+
+    def _root(self, layout: Layout, value: Any) -> Any:
+        if self._verify is not None and layout.attributes(value):
+            raise Unfit(
+                "a root model is stored without private attributes; use a model with fields"
+            )
+        return wrapped(CONVERTED + layout.name, self.write(value.root))
+
+    def _record(self, layout: Layout, value: Any) -> Any:
+        items, unset, write = dict(layout.constants), layout.unset(value), self.write
+        marks, key = bytearray(len(items)), ""
+        try:
+            for key, attribute, default, hidden, _ in layout.fields:
+                item = getattr(value, attribute, msgspec.UNSET)
+                if item is msgspec.UNSET:
+                    continue
+                items[key] = item if type(item) is str and item.isascii() else write(item)
+                mark = (UNSET if key in unset else 0) | (HIDDEN if hidden else 0)
+                if type(item) is type(default) and is_default(item, default):
+                    mark |= IMPLIED
+                marks.append(mark)
+            for key, item in layout.extras(value).items():
+                items[key] = write(item)
+                marks.append(UNDECLARED)
+            for key, item in layout.attributes(value).items() if self._verify else ():
+                items[key] = _without_objects(write(item))
+                marks.append(UNDECLARED | HIDDEN)
+        except Unfit as unfit:
+            raise unfit.inside(f".{key}") from None
+        kept = bytes(marks).rstrip(b"\0")
+        if layout.positional:
+            return tagged(layout.tag, [*items.values()], [kept, *items])
+        stored = TaggedMap(items)
+        stored.tag = layout.tag
+        if kept:
+            stored.extra = kept
+        return stored
+
+    def _dumped(self, value: Any, dumps: Iterable[Any]) -> Any:
+        """Return the first of an object's dumps from which its constructor makes an equal object."""
+        refusal = Unfit("it has no form that can be stored")
+        for dump in dumps:
+            try:
+                tag = DUMPED + type(value).__name__.partition("[")[0]
+                return self._verified(value, wrapped(tag, self.write(dump)))
+            except Unfit as unfit:
+                refusal = unfit
+        raise refusal
+
+
+def _dumps(layout: Layout, value: Any) -> Iterable[Any]:
+    """Yield what a constructor may be given for an object that holds something unstorable."""
+    if hasattr(value, "model_dump"):
+        try:
+            dumps = [value.model_dump(exclude_unset=True), value.model_dump()]
+        except (ValueError, TypeError):
+            return
+        yield from dumps
+    elif not layout.positional and layout.attributes(value):
+        yield {field.key: getattr(value, field.attribute) for field in layout.fields}
+
+
+def _without_objects(stored: Any) -> Any:
+    if holds_objects(stored):
+        raise Unfit("this attribute holds an object, and is not a field; declare it as one")
+    return stored
+
+
+def _is_only_text(key: Any) -> bool:
+    return type(key) is TaggedText and key.extra is None
+
+
+def _mapping_tag(value: Any) -> str:
+    kind = type(value)
+    if kind is dict:
+        return ""
+    if kind is defaultdict and value.default_factory in FACTORIES.values():
+        return f"$defaultdict:{value.default_factory.__name__}"
+    return str((BUILTIN if kind in _MAPPINGS else FOREIGN) + kind.__name__)
+
+
+# ------------------------------------------------------------------ atoms
+def _text(value: str) -> Any:
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        return tagged("$text", value.encode("unicode_escape").decode("ascii"))
+    return value
+
+
+def _huge(value: int) -> Any:
+    if value.bit_length() > 14_000:
+        raise Unfit("this integer has more than 4,000 digits; store it as bytes")
+    return tagged("$int", str(value))
+
+
+def _decimal(value: Decimal) -> Any:
+    if not value.is_finite():
+        raise Unfit(f"{value} is not a number that can be stored; use None")
+    fits = len(value.as_tuple().digits) <= EXACT.prec
+    if type(value) is JsonNumber:
+        return tagged(NUMBER, Decimal(value) if fits else str(value))
+    return Decimal(value) if fits else tagged("$decimal", str(value))
+
+
+def _zone(value: datetime | time) -> list[Any] | None:
+    """Return the name of a time's zone and its fold; None if it has neither."""
+    name = getattr(value.tzinfo, "key", None) or getattr(value.tzinfo, "zone", None) or ""
+    return [name, value.fold] if name or value.fold else None
+
+
+def _moment(value: datetime) -> Any:
+    zone = value.tzinfo
+    if zone is UTC and not value.microsecond % 1000 and type(value) is datetime:
+        return value
+    named = _zone(value)
+    stored = tagged(MOMENT, datetime.isoformat(value), named)
+    if zone is not None and not (named and named[0]) and zone.utcoffset(None) is None:
+        return wrapped(FOREIGN + type(zone).__name__, stored)
+    if named is None and stored.tzinfo is UTC and not value.microsecond % 1000:
+        return datetime.fromisoformat(stored.isoformat())
+    return stored
+
+
+def _time(value: time) -> Any:
+    named = _zone(value)
+    if value.tzinfo is not None and value.utcoffset() is None and not (named and named[0]):
+        raise Unfit("the zone of this time has no name; use `zoneinfo.ZoneInfo`")
+    return tagged("$time", value.isoformat(), named)
+
+
+def _span(value: timedelta) -> Any:
+    micros = value // timedelta(microseconds=1)
+    return tagged(SPAN, str(micros)) if micros % 1000 else timedelta(microseconds=micros)
+
+
+_ATOMS: Final[dict[type, Callable[[Any], Any]]] = {
+    float: lambda value: value if isfinite(value) else tagged("$float", repr(float(value))),
+    Decimal: _decimal,
+    datetime: _moment,
+    timedelta: _span,
+    date: lambda value: tagged("$date", value.isoformat()),
+    time: _time,
+    bytearray: lambda value: tagged("$bytearray", bytes(value)),
+    PosixPath: lambda value: tagged("$Path", str(value)),
+}
+
+
+def _atom_way(kind: Any) -> Callable[[Any], Any]:
+    for base in (Decimal, datetime, timedelta):
+        if issubclass(kind, base):
+            return _ATOMS[base]
+    if (kind.__module__, kind.__name__) == ("uuid", "UUID"):
+        return lambda value: tagged("$UUID", str(value))
+    if is_text(kind):
+        return lambda value: tagged(CONVERTED + kind.__name__, str(value))
+
+    def refuse(_value: Any) -> Any:
+        base = next((each for each in (str, bytes, int, float) if issubclass(kind, each)), None)
+        other = f"pass `{base.__name__}(value)`" if base else "use a dataclass, a model or the like"
+        raise Unfit(
+            f"`{kind.__name__}` cannot be stored; {other}, or say once how it is stored: `register_type`"
+        )
+
+    return refuse
