@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from raftoral.ids import NodeId, Position, RunId
     from raftoral.values import Value
@@ -280,7 +280,9 @@ class WorkflowFailed(RaftoralError):
     Raised in a workflow at the step whose activity failed, after all retries. Workflows and
     activities raise it to fail on purpose. ``attempts`` is the number of attempts of the activity,
     0 for other failures. ``where`` is the last line of the activity's own code that raised it, such as
-    ``shop.py:41 in charge``; empty if that is not known.
+    ``shop.py:41 in charge``; empty if that is not known. ``traceback`` has the causes and the application's
+    frames as text, ``classes`` the names of the original exception's class and its bases. These three
+    depend on the code that failed, so a workflow should report them and not branch on them.
 
     The ``name`` is a constant such as ``CardDeclined``. Every reader of the run sees it, also without
     the scope ``values``, so data belongs in ``message`` or ``details``.
@@ -296,6 +298,8 @@ class WorkflowFailed(RaftoralError):
         *,
         attempts: int = 0,
         where: str = "",
+        traceback: str = "",
+        classes: Sequence[str] = (),
     ) -> None:
         super().__init__(f"{name}: {message}" if message else name)
         self._parts = name, message
@@ -304,8 +308,12 @@ class WorkflowFailed(RaftoralError):
         self.details: dict[str, Value] = dict(details or {})
         self.attempts = attempts
         self.where = where
+        self.traceback = traceback
+        self.classes = tuple(classes)
         if where:
             self.add_note(f"raised at {where}")
+        if traceback:
+            self.add_note("  | " + traceback.replace("\n", "\n  | "))
 
 
 class UpdateRefused(WorkflowFailed):
@@ -368,7 +376,7 @@ def plain_kinds(root: type[RaftoralError] = RaftoralError) -> dict[str, type[Raf
 
 
 _FIELDS: dict[type[RaftoralError], tuple[str, ...]] = {
-    WorkflowFailed: ("name", "details", "attempts", "where"),
+    WorkflowFailed: ("name", "details", "attempts", "where", "traceback"),
     NotLeader: ("leader",),
     NonDeterminismError: ("run_id", "position", "recorded", "yielded", "where"),
 }

@@ -189,7 +189,7 @@ class _Spans:
             about = {
                 "exception.type": error.name,
                 "exception.message": error.message,
-                "exception.stacktrace": error.where,
+                "exception.stacktrace": error.traceback or error.where,
             }
             events.append(Event("exception", about, ended * _NANOS))
         return ReadableSpan(

@@ -125,7 +125,7 @@ def for_retry(events: Sequence[Event]) -> Cut:
 def has_unknown(failure: Value) -> bool:
     """Return whether a `CompensationFailed` names a step that may or may not have been done."""
     match failure:
-        case [_, _, {"steps": dict(steps)}]:
+        case [_, _, {"steps": dict(steps)}, *_]:
             return any(isinstance(why, list) and why[:1] == [UNKNOWN] for why in steps.values())
         case _:
             return False

@@ -254,12 +254,14 @@ def attempted(
     """
     if not isinstance(outcome, BaseException):
         return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt)
-    failure = concluded(recorded(outcome), unsure=wait.unsure)
+    failure = recorded(outcome, explained=wait.rules.explains_failures)
+    failure = concluded(failure, unsure=wait.unsure)
+    classes = outcome.classes if isinstance(outcome, WorkflowFailed) else ()
     options = wait.effect.options
     policy = options.policy
     seeking = options.outcome_of is not None and outcome_unknown(failure)
     failures = wait.attempt - wait.lost - wait.forgiven
-    if not wait.cancelling and (seeking or policy.repeats(str(failure[0]), failures)):
+    if not wait.cancelling and (seeking or policy.repeats(str(failure[0]), failures, classes)):
         spread = policy.jitter_percent
         spread = facts.chance(2 * spread + 1) - spread if spread else 0
         at = due_after(policy.pause_after(failures, spread), facts.now())

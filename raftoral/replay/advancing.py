@@ -265,7 +265,7 @@ class Advancing:
             return
         error = remaining(error, self._not_undone.values())
         if error is not None:
-            data = failed_bytes(error)
+            data = failed_bytes(error, explained=self.rules.explains_failures)
         else:
             assert self.body is not None
             data = end_bytes(value, floats=self.body.floats)

@@ -166,6 +166,7 @@ def for_next_attempt(failure: list[Value], told: bytes, context: ActivityContext
     try:
         pack_value(whole)
     except (InvalidInput, LimitExceeded):
+        more |= {key: value for key, value in details.items() if key == "outcome"}
         return [name, f"{message!s} (its fields are left out: they are too large)", more, *where]
     return whole
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from raftoral.codec import pack
+from raftoral.codec import VALUE_BYTES_MAX, pack_value
 from raftoral.convert import to_plain
 from raftoral.convert.annotations import written
-from raftoral.errors import Cancelled, CorruptionError, WorkflowFailed
+from raftoral.errors import Cancelled, CorruptionError, InvalidInput, LimitExceeded, WorkflowFailed
 from raftoral.replay.frames import entry_package, own_frames
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
+from raftoral.replay.tracebacks import message_of, traceback_of
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from raftoral.replay.history import Failure
     from raftoral.values import Value
 
@@ -19,6 +23,13 @@ MESSAGE_MAX: Final = 4_000
 """How many characters of a failure's message are kept."""
 
 WHERE_MAX: Final = 300
+CLASSES_MAX: Final = 20
+
+FIELDS_BYTES_MAX: Final = VALUE_BYTES_MAX - 4 * MESSAGE_MAX - 1024
+"""A value's size, less the room for name and message."""
+
+Declared: TypeAlias = "Mapping[str, Sequence[str]] | None"
+"""The fields that a `.rwf` program declares, by the name of their error."""
 
 _MAYBE_DONE: Final = frozenset(
     {
@@ -68,55 +79,82 @@ def concluded(failure: Failure, *, unsure: bool) -> Failure:
     return [name, message, details, *rest]
 
 
-def failure_of(error: BaseException) -> Failure:
+def failure_of(error: BaseException, declared: Declared = None) -> Failure:
     """Return an exception as stored: its name, message and declared fields. Never fails.
 
-    Only fields that the exception's class declares by annotation are kept: other attributes of an
-    exception may hold secrets or be unequal on another node. Fields that cannot be stored, or not
-    within what a value may take, are left out, and the message says so; it is cut at 4,000
-    characters.
+    Only fields that the exception's class declares by annotation, or that are ``declared`` for its name,
+    are kept: other attributes may hold secrets or be unequal on another node. A field that cannot be
+    stored, or is too large, is left out, and the message says so; it is cut at 4,000 characters.
     """
     if isinstance(error, WorkflowFailed):
         name, message = str(error.name), str(error.message)
     elif isinstance(error, Cancelled):
         name, message = "Cancelled", error.reason
     else:
-        name, message = type(error).__name__, _message_of(error)
+        name, message = type(error).__name__, message_of(error)
     name, message = _storable(name, 200), _storable(message, MESSAGE_MAX)
-    try:
-        details: Any = to_plain(_fields(error))
-        pack([name, message, details])
-    except Exception as unfit:
-        left_out = _storable(f" (its fields are left out: {_message_of(unfit)})", 500)
-        message, details = message[: MESSAGE_MAX - len(left_out)] + left_out, {}
+    details, unfit = _stored_fields(_fields(error, declared))
+    if unfit:
+        left_out = _storable(f" ({'; '.join(unfit)})", 500)
+        message = message[: MESSAGE_MAX - len(left_out)] + left_out
     return [name, message, details]
 
 
-def recorded(error: BaseException) -> Failure:
-    """Return `failure_of` an exception that a workflow met, with the line of the activity that raised it."""
-    where = error.where if isinstance(error, WorkflowFailed) else ""
-    return [*failure_of(error), where] if where else failure_of(error)
+def recorded(error: BaseException, *, explained: bool = True) -> Failure:
+    """Return `failure_of` an exception with what a history has recorded of its origin.
 
-
-def raised(error: BaseException) -> Failure:
-    """Return `failure_of` what an activity raised, with the last line of the application's own code.
-
-    For activities only. Their failures are recorded once, while the lines of a workflow may have moved
-    on another node.
+    Classes and traceback need format 3, so only a failure that is to be ``explained`` has them.
     """
-    frames = own_frames(error, entry_package(error))
-    return [*judged(error), *(_storable(str(frame), WHERE_MAX) for frame in frames[-1:])]
+    if not isinstance(error, WorkflowFailed):
+        return failure_of(error)
+    if not explained:
+        return _with_origin(failure_of(error), error.where, (), "")
+    return _with_origin(failure_of(error), error.where, error.classes, error.traceback)
 
 
-def judged(error: BaseException) -> Failure:
-    """Return `failure_of` what an activity raised; its details say if the outcome is in doubt."""
-    failure: Any = failure_of(error)
+def ended_by(error: BaseException, *, explained: bool) -> Failure:
+    """Return the failure of a run. If the workflow's own code raised it, the traceback is that code's.
+
+    A replay compares such an end by its name alone, so the lines may move.
+    """
+    passed_on = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
+    if passed_on or not explained or isinstance(error, Cancelled):
+        return recorded(error, explained=explained)
+    return _with_origin(failure_of(error), "", _classes(error), traceback_of(error))
+
+
+def raised(error: BaseException, declared: Declared = None, *, located: bool = True) -> Failure:
+    """Return the failure of an attempt: `failure_of` what it raised, and all that only the live exception knows.
+
+    That is whether its outcome is in doubt, its classes, its traceback and, if it is to be ``located``, the
+    last line of the application's own code.
+    """
+    failure: Any = failure_of(error, declared)
     outcome = outcome_of(error)
-    if outcome != FAILED and failure[0] not in (
-        _MAYBE_DONE if outcome == UNKNOWN else _NOT_REACHED
-    ):
+    implied = _MAYBE_DONE if outcome == UNKNOWN else _NOT_REACHED
+    if outcome != FAILED and failure[0] not in implied:
         failure[2]["outcome"] = outcome
-    return cast("Failure", failure)
+    frames = own_frames(error, entry_package(error)) if located else []
+    where = _storable(str(frames[-1]), WHERE_MAX) if frames else ""
+    return _with_origin(failure, where, _classes(error), traceback_of(error))
+
+
+def _with_origin(failure: Failure, where: str, classes: Sequence[str], traceback: str) -> Failure:
+    if classes or traceback:
+        whole: Failure = [*failure, where, {"classes": [*classes], "traceback": traceback}]
+        with suppress(InvalidInput, LimitExceeded):
+            pack_value(whole)
+            return whole
+    return [*failure, where] if where else failure
+
+
+def _classes(error: BaseException) -> Sequence[str]:
+    """Return the names of an exception's class and its bases, without those that all have."""
+    if type(error) is WorkflowFailed:
+        return error.classes
+    kinds = (kind for kind in type(error).__mro__ if issubclass(kind, BaseException))
+    own = [kind for kind in kinds if kind not in (Exception, BaseException)][:CLASSES_MAX]
+    return [_storable(class_name(kind), WHERE_MAX) for kind in own]
 
 
 def class_name(kind: type) -> str:
@@ -125,29 +163,44 @@ def class_name(kind: type) -> str:
     return f"{'__main__' if module.startswith('__') else module}.{kind.__name__}"
 
 
-def _fields(error: BaseException) -> dict[str, Any]:
-    if isinstance(error, WorkflowFailed):
-        return dict(error.details)
+def _fields(error: BaseException, declared: Declared) -> dict[str, Any]:
     if isinstance(error, Cancelled):
         return {}
-    return {key: getattr(error, key) for key in _declared(type(error)) if hasattr(error, key)}
+    found = dict(error.details) if isinstance(error, WorkflowFailed) else {}
+    for kind in reversed(type(error).__mro__):
+        if kind.__module__.partition(".")[0] == "raftoral":
+            continue
+        for name in (*_annotated(kind), *(declared or {}).get(kind.__name__, ())):
+            with suppress(Exception):  # It is not set, or a property that raises.
+                found.setdefault(name, getattr(error, name))
+    return found
 
 
-def _declared(kind: type) -> list[str]:
-    """Return the public fields that an exception's class and its bases declare; no class variables."""
-    return [
-        name
-        for base in reversed(kind.__mro__)
-        for name, hint in written(base).items()
-        if "ClassVar" not in str(hint) and not name.startswith("_")
-    ]
+def _annotated(kind: type) -> list[str]:
+    """Return the public fields that a class itself declares; no class variables."""
+    hints = written(kind).items()
+    return [name for name, hint in hints if "ClassVar" not in str(hint) and name[0] != "_"]
 
 
-def _message_of(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception:
-        return "(its message cannot be shown)"
+def _stored_fields(fields: dict[str, Any]) -> tuple[dict[str, Value], list[str]]:
+    """Return the fields that can be stored, and what is wrong with each of the others."""
+    plain: dict[str, Any] = {}
+    sizes, unfit = {}, []
+    for name, value in fields.items():
+        try:
+            field: Any = to_plain({name: value})
+            sizes[name] = len(pack_value([field]))
+            plain |= field
+        except Exception as error:
+            unfit.append(f"field `{name}` is left out: {message_of(error)}")
+    size = sum(sizes.values())
+    for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        if size <= FIELDS_BYTES_MAX:
+            break
+        size -= sizes[name]
+        plain.pop(name, None)
+        unfit.append(f"field `{name}` is left out: it is too large")
+    return plain, unfit
 
 
 def _storable(text: str, length_max: int) -> str:
@@ -162,6 +215,9 @@ def as_error(failure: Value, attempts: int = 0) -> WorkflowFailed:
             return WorkflowFailed(name, message, details, attempts=attempts)
         case [str(name), str(message), dict(details), str(where)]:
             return WorkflowFailed(name, message, details, attempts=attempts, where=where)
+        case [str(name), str(message), dict(details), str(where), dict(origin)]:
+            known: dict[str, Any] = {key: origin[key] for key in ("classes", "traceback")}
+            return WorkflowFailed(name, message, details, attempts=attempts, where=where, **known)
         case _:
             pass
     raise CorruptionError(f"this is no stored failure: {failure!r:.80}")

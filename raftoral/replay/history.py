@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 Failure: TypeAlias = "list[Value]"
 """A failure as stored: [name, message, details]; and behind them, if an activity's code raised it, the
-line that did."""
+line that did. From format 3 on, a map of ``classes`` and ``traceback`` may follow the line, which may then be empty."""
 
 CALL_BYTES_MAX: Final = 256
 """A call is recorded whole up to this size, and as a digest of its arguments above it."""
@@ -619,5 +619,7 @@ def _is_failure(value: Value) -> bool:
             return True
         case [str(), str(), dict(), str(where)]:
             return where != ""
+        case [str(), str(), dict(), str(), {"classes": list(classes), "traceback": str()}]:
+            return all(type(name) is str for name in classes)
         case _:
             return False

@@ -18,7 +18,7 @@ from raftoral.convert import (
     to_plain,
 )
 from raftoral.errors import Cancelled, RaftoralError, WorkflowFailed
-from raftoral.replay.failures import recorded
+from raftoral.replay.failures import ended_by
 from raftoral.replay.history import CALL_BYTES_MAX, CellSet, RunEnded, encode, without_secrets
 
 if TYPE_CHECKING:
@@ -69,10 +69,10 @@ def end_bytes(value: object, *, floats: bool) -> bytes:
         return failed_bytes(error)
 
 
-def failed_bytes(error: BaseException) -> bytes:
+def failed_bytes(error: BaseException, *, explained: bool = False) -> bytes:
     """Return the end of a run that ``error`` left."""
     status = "cancelled" if isinstance(error, Cancelled) else "failed"
-    return encode(RunEnded(status, recorded(error)))
+    return encode(RunEnded(status, ended_by(error, explained=explained)), floats=True)
 
 
 def pack_result(effect: Compute[Any], value: object) -> Value:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError
+from raftoral.replay.context import LAST_HEARTBEAT
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
+    PARTS_TO_REDO,
     ActivityEnded,
     AttemptClaimed,
     AttemptFailed,
@@ -42,8 +44,13 @@ from raftoral.replay.text import short, visible
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.errors import WorkflowFailed
     from raftoral.replay.history import Event
     from raftoral.values import Value
+
+FIELDS_SHOWN: Final = 200
 
 
 def describe(event: Event) -> str:
@@ -109,9 +116,7 @@ def _line(event: Event) -> str:
         case RunEnded("completed", value):
             return f"RunEnded completed {short(value)}"
         case RunEnded(status, value):
-            # The message is whole: it may name several errors.
-            details = as_error(value).details
-            return f"RunEnded {status} {_failure(value)}{f' {short(details)}' if details else ''}"
+            return f"RunEnded {status} {_failure(value)}"
 
 
 def _outcome(ok: bool, value: Value) -> str:
@@ -120,7 +125,20 @@ def _outcome(ok: bool, value: Value) -> str:
 
 def _failure(value: Value) -> str:
     error = as_error(value)
-    return f"{error} at {error.where}" if error.where else str(error)
+    return f"{error_line(error)} at {error.where}" if error.where else error_line(error)
+
+
+def error_line(error: WorkflowFailed) -> str:
+    """Return an error with its fields. The message is whole: it may name several errors."""
+    return f"{error} {fields_text(error.details)}".rstrip()
+
+
+def fields_text(details: Mapping[str, Value]) -> str:
+    """Return the fields of an error, without what the engine has added; empty if there are none."""
+    own = {key: each for key, each in details.items() if key not in (LAST_HEARTBEAT, PARTS_TO_REDO)}
+    if own.get("outcome") == "unknown":
+        del own["outcome"]
+    return short(own, FIELDS_SHOWN) if own else ""
 
 
 def describe_call(call: bytes) -> str:

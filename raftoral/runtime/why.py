@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.text import short
+from raftoral.replay.wording import fields_text
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
@@ -62,7 +63,7 @@ def _ended(run: RunView, ago: str) -> Why:
     name, message = run.error.name, run.error.message
     if run.status != "failed":
         return Why("ended", f"It was {run.status}", message, f"It ended {ago}.")
-    message = message or (short(run.error.details, 200) if run.error.details else "")
+    message = f"{message} {fields_text(run.error.details)}".strip()
     if run.declared:
         then = "The workflow declares this error, so nobody has to look."
         return Why("ended", f"It ended with {name}", message, then)

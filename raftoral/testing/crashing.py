@@ -160,16 +160,21 @@ def uncounted(event: Event) -> Event:
         case ActivityEnded(ok=True):
             return event._replace(attempts=0)
         case ActivityEnded():
-            return event._replace(attempts=0, value=_unmarked(event.value))
+            return event._replace(attempts=0, value=_unmarked(_untraced(event.value)))
         case AttemptFailed():
-            error = [_unmarked(each) for each in event.error]
+            error = [_unmarked(each) for each in _untraced(event.error)]
             return event._replace(attempt=0, lost=0, next_at=Millis(0), error=error)
         case ChildEnded(ok=False):
-            return event._replace(value=_unmarked(event.value))
+            return event._replace(value=_unmarked(_untraced(event.value)))
         case RunEnded() if event.status != "completed":
-            return event._replace(value=_unmarked(event.value))
+            return event._replace(value=_unmarked(_untraced(event.value)))
         case _:
             return event
+
+
+def _untraced(failure: Any) -> list[Value]:
+    """Return a failure without its origin: an exception that a mock raises again has a longer traceback."""
+    return [*failure[:3]]
 
 
 def _unmarked(part: Value) -> Value:

@@ -22,6 +22,7 @@ from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.replay.context import current
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import CallbackOpened, CellSet, ChildRequested, Event, RunEnded, decode
+from raftoral.replay.wording import error_line
 from raftoral.testing.mocks import Takes, outcome_of
 from raftoral.testing.world import World
 from raftoral.values import span_of
@@ -340,7 +341,7 @@ class _Trying:
         value = self.value(one.given[0][1])
         if one.fails:
             failure = _as_failure(value)
-            self.world.fail(tokens[-1], failure.name, failure.message)
+            self.world.fail(tokens[-1], failure.name, failure.message, failure.details)
         else:
             self.world.complete(tokens[-1], to_plain(value))
 
@@ -353,7 +354,7 @@ class _Trying:
             return
         failure = None
         if last.status != "completed":
-            failure = str(as_error(last.value))
+            failure = error_line(as_error(last.value))
             wanted = any(one.failure for one in self.trial.expectations)
             if not wanted:
                 self.wrong.append((self.trial.span, f"the run ends with {failure}"))
@@ -367,7 +368,7 @@ class _Trying:
         attempts = [name for name, _ in self.world.attempts_made]
         return [
             last.value if failure is None else None,
-            failure,
+            failure and str(as_error(last.value)),
             span_of(elapsed),
             *(cells.get(name) for name in self.trial.cells),
             *((children + attempts).count(name) for name in self.trial.calls),

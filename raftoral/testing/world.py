@@ -55,7 +55,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
 from raftoral.replay.effects import Span, Workflow, as_span
-from raftoral.replay.failures import as_error, failure_of, judged, outcome_unknown
+from raftoral.replay.failures import as_error, failure_of, outcome_unknown, raised
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
@@ -288,9 +288,12 @@ class World:
         """Complete a callback with a value."""
         self.propose(commands.CompleteCallback(token, True, pack(to_plain(value), floats=True)))
 
-    def fail(self, token: str, name: str, message: str = "") -> None:
+    def fail(
+        self, token: str, name: str, message: str = "", details: Mapping[str, Value] | None = None
+    ) -> None:
         """Complete a callback with a failure."""
-        self.propose(commands.CompleteCallback(token, False, pack([name, message, {}])))
+        failure = failure_of(WorkflowFailed(name, message, details))
+        self.propose(commands.CompleteCallback(token, False, pack(failure, floats=True)))
 
     def beat(self, token: str) -> None:
         """Report that the holder of a token still works on it."""
@@ -477,7 +480,8 @@ class World:
     def _outcome(self, live: Live, path: str, attempt: Attempt) -> AttemptEnded:
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
-            failure = for_next_attempt(judged(attempt.outcome), context.pulse.told, context)
+            failure = raised(attempt.outcome, attempt.effect.call.errors, located=False)
+            failure = for_next_attempt(failure, context.pulse.told, context)
             return AttemptEnded(path, as_error(failure))
         effect = attempt.effect
         definition = self._definition(live.core.run.name, live.core.run.version)

@@ -221,7 +221,13 @@ def _error_record(error: RaftoralError) -> list[Any]:
         case NotLeader():
             return [error.code, error.leader or 0]
         case WorkflowFailed():
-            return [error.code, error.name, error.message, pack(error.details), error.attempts]
+            return [
+                error.code,
+                error.name,
+                error.message,
+                pack(error.details, floats=True),
+                error.attempts,
+            ]
         case _:
             return [error.code, str(error)]
 

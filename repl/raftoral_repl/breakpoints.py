@@ -42,7 +42,11 @@ class Breakpoint:
             hits = _changes(trace, self.what)
         elif self.kind == "catch":
             raised = ((at, stop.error) for at, stop in enumerate(trace.stops) if stop.error)
-            hits = {at: "" for at, error in raised if self.what in ("", error.partition(":")[0])}
+            hits = {
+                at: ""
+                for at, error in raised
+                if self.what in ("", error.partition(":")[0].partition(" {")[0])
+            }
         else:
             hits = dict.fromkeys(stops_at(trace, self.what), "")
         if self.condition and hits:

@@ -14,7 +14,7 @@ from raftoral.errors import RaftoralError
 from raftoral.replay import history as h
 from raftoral.replay.failures import as_error
 from raftoral.replay.text import short
-from raftoral.replay.wording import describe, last_key, step_name
+from raftoral.replay.wording import describe, error_line, last_key, step_name
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.census import kind_of
 from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView
@@ -247,11 +247,11 @@ def _told(event: h.Event, name: str) -> tuple[str, str]:
         case h.CellSet():
             return f"{name} was set", short(event.value, LETTERS)
         case h.AttemptFailed():
-            return f"Attempt {event.attempt} of {name} failed", str(as_error(event.error))
+            return f"Attempt {event.attempt} of {name} failed", error_line(as_error(event.error))
         case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():
             if event.ok:
                 return f"{name} returned", short(event.value, LETTERS)
-            return f"{name} failed", str(as_error(event.value))
+            return f"{name} failed", error_line(as_error(event.value))
         case h.TimerStarted() | h.TimerFired():
             return (
                 f"The timer of {name} {'began' if type(event) is h.TimerStarted else 'ended'}",
@@ -262,7 +262,7 @@ def _told(event: h.Event, name: str) -> tuple[str, str]:
         case h.RunEnded("completed"):
             return "It completed", short(event.value, LETTERS)
         case h.RunEnded(status):
-            return f"It {'was ' * (status != 'failed')}{status}", str(as_error(event.value))
+            return f"It {'was ' * (status != 'failed')}{status}", error_line(as_error(event.value))
         case _:
             kind, _, rest = describe(event).partition(" ")
             return kind, rest

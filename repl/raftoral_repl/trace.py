@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
 from raftoral.replay.divergence import explain, render
-from raftoral.replay.failures import failure_of
+from raftoral.replay.failures import as_error, recorded
 from raftoral.replay.history import RunEnded, take
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
+from raftoral.replay.wording import error_line
 from raftoral_repl.code import BRIEF, Frame
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class Stop(NamedTuple):
     caller: int
     column: int = 0
     error: str = ""
+    traceback: str = ""
 
 
 @dataclass(slots=True)
@@ -260,10 +262,16 @@ class _Recorder(Replay):
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
         at = self._place(self._branch) if frame is None else frame.last
         if id(error) not in self._errors and at >= 0 and isinstance(error, Exception | Cancelled):
-            stops, (name, message, _) = self._trace.stops, failure_of(error)
+            stops, failure = self._trace.stops, as_error(recorded(error))
             self._errors[id(error)] = len(stops), error
-            words = f"{name!s}: {message!s}".removesuffix(": ")
-            stops.append(stops[at]._replace(kind="raise", position=self.position, error=words))
+            stops.append(
+                stops[at]._replace(
+                    kind="raise",
+                    position=self.position,
+                    error=error_line(failure),
+                    traceback=failure.traceback,
+                )
+            )
 
     def mark(self, kind: Literal["event", "end"], path: str) -> None:
         """Add a stop at the statement where the branch of a path stands."""

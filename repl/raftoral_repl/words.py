@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftoral.replay.failures import as_error
+from raftoral.replay.history import RunEnded
 from raftoral.replay.text import text_of, visible
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.replay.wording import describe
@@ -90,6 +92,7 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
         yield f"  event {stop.position}: {describe(trace.events[stop.position])}"
     elif stop.kind == "raise":
         yield Line(f"  raises {stop.error}", "error")
+        yield from _traceback(stop.traceback)
     elif stop.kind == "end":
         yield from ending(session.run.current)
 
@@ -115,3 +118,9 @@ def ending(history: History) -> Iterator[Line]:
         yield Line(f"and for {len(trace.waits) - 10} more steps", "note")
     if not trace.waits and not trace.bugs:
         yield Line(f"the end: {describe(trace.events[-1])}", "note")
+        if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
+            yield from _traceback(as_error(last.value).traceback)
+
+
+def _traceback(text: str) -> Iterator[Line]:
+    return (Line(f"    {line}", "note") for line in text.splitlines() if line)

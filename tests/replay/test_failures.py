@@ -1,4 +1,4 @@
-"""Failures as data: which line of the application's code they name."""
+"""Failures as data: their fields, and which lines of the application's code they name."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftoral.errors import WorkflowFailed
-from raftoral.replay.failures import as_error, raised, recorded
+from raftoral import Compute, WorkflowFailed, activity, workflow
+from raftoral.codec import pack_value
+from raftoral.replay.failures import as_error, ended_by, raised, recorded
+from raftoral.testing import crash_at_every_event
 
 SITE = "/home/ann/venv/lib/python3.11/site-packages"
 
@@ -56,7 +58,7 @@ def test_the_last_line_of_the_users_own_code_is_kept(
 ) -> None:
     """Not a line of a library that it calls, and no folder above its package."""
     failure = failure_of_call(function(*outer, inner and function(*inner)))
-    assert failure == ["ZeroDivisionError", "integer division or modulo by zero", {}, line]
+    assert (failure[0], *failure[2:4]) == ("ZeroDivisionError", {}, line)
 
 
 def test_what_only_the_librarys_own_code_raised_names_no_line() -> None:
@@ -64,7 +66,7 @@ def test_what_only_the_librarys_own_code_raised_names_no_line() -> None:
     failure = failure_of_call(
         function("__main__.run", "/x/w.py", spec="raftoral.runtime.execution.worker")
     )
-    assert len(failure) == 3
+    assert as_error(failure).where == as_error(failure).traceback == ""
 
 
 def test_a_line_survives_the_workflow_and_is_none_of_its_fields() -> None:
@@ -74,3 +76,96 @@ def test_a_line_survives_the_workflow_and_is_none_of_its_fields() -> None:
     assert (str(error), error.details) == ("KeyError: 'id'", {"n": 1})
     assert recorded(error) == failure
     assert recorded(WorkflowFailed("Declined")) == ["Declined", "", {}]
+
+
+class Throttled(Exception):
+    """Declares fields of all kinds."""
+
+    code: int
+    retry_after: float
+    response: object
+    body: bytes
+    unset: int
+
+
+def test_each_declared_field_that_can_be_stored_is_kept() -> None:
+    """The message names the others, and nothing undeclared is kept."""
+    error = Throttled("slow down")
+    vars(error).update(code=429, retry_after=1.5, response=object(), body=bytes(300_000), pin="1")
+    failure = as_error(raised(error))
+    assert failure.details == {"code": 429, "retry_after": 1.5}
+    assert failure.message.startswith("slow down (field `response` is left out")
+    assert "field `body` is left out" in failure.message
+
+
+def descend(depth: int, cause: BaseException | None = None) -> None:
+    """Raise so many calls further down."""
+    if depth:
+        descend(depth - 1, cause)
+    secret = "hunter2"
+    raise KeyError(len(secret)) from cause
+
+
+def thrown(depth: int, cause: BaseException | None = None) -> BaseException:
+    """Return what `descend` raises."""
+    with pytest.raises(KeyError) as caught:
+        descend(depth, cause)
+    return caught.value
+
+
+def test_a_traceback_has_causes_members_and_frames_but_no_source() -> None:
+    """It reads as Python's does, first cause first."""
+    group = ExceptionGroup("both", [PermissionError("read only"), thrown(0)])
+    text = as_error(raised(thrown(1, group))).traceback
+    lines = [line.rpartition(", in ")[2] for line in text.splitlines() if line]
+    start, member = "Traceback (most recent call last):", lines[1]
+    assert lines == [
+        *("PermissionError: read only", member),
+        *(start, "thrown", "descend", "KeyError: 7", member),
+        "ExceptionGroup: both (2 sub-exceptions)",
+        "The above exception was the direct cause of the following exception:",
+        *(start, "thrown", "descend", "descend", "KeyError: 7"),
+    ]
+    assert "hunter2" not in text
+
+
+def test_a_traceback_is_bounded_and_keeps_the_first_cause() -> None:
+    """Deep calls, a long chain and a cycle."""
+    error = first = PermissionError("read only")
+    for _ in range(50):
+        error = thrown(100, error)
+    first.__cause__ = error
+    failure = raised(error)
+    text = as_error(failure).traceback
+    assert (text.count('  File "'), text.splitlines()[0]) == (20, "PermissionError: read only")
+    assert len(pack_value(failure)) < 5_000
+
+
+def test_earlier_runs_record_what_earlier_releases_can_read() -> None:
+    """Name, message, fields and line."""
+    error = as_error(raised(thrown(0)))
+    assert recorded(error, explained=False) == ["KeyError", "7", {}, error.where]
+    assert ended_by(thrown(0), explained=False) == ["KeyError", "7", {}]
+
+
+def test_a_workflows_own_error_keeps_the_activitys_as_its_cause() -> None:
+    """Tracebacks may differ after a crash, as that of a shared exception does, and nothing diverges."""
+    shared = Throttled("slow down")
+    shared.code = 429
+
+    @activity("call")
+    def call() -> None:
+        raise shared
+
+    @workflow("job", version=1)
+    def job():
+        try:
+            yield from Compute("call", call).retry(2)
+        except WorkflowFailed as failure:
+            raise WorkflowFailed("GaveUp", "", failure.details) from failure
+
+    with pytest.raises(WorkflowFailed, match="GaveUp") as ended:
+        crash_at_every_event(job, real=True).result  # noqa: B018
+    text = ended.value.traceback
+    assert ended.value.details == {"code": 429}
+    assert text.index("in call") < text.index("direct cause") < text.rindex("in job")

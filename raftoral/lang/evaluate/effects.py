@@ -201,7 +201,7 @@ def _invocation(c: Compiler, activity: str, args: Node) -> Callable[[Frame], Inv
         values = tuple([part(f) for part in parts])
         for value in values:
             bounded(value)
-        return Invocation(activity, values, (), None)
+        return Invocation(activity, values, (), None, errors=c.errors.field_names)
 
     return make
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import CorruptionError, WorkflowFailed
 from raftoral.lang.boundary import Decoder, Misfit
+from raftoral.lang.evaluate.errors import Caught
 from raftoral.lang.evaluate.frames import (
     NODES_MAX,
     RETURN,
@@ -260,5 +261,9 @@ def error_field(base: Pure, name: str) -> Pure:
     """Return the closure that reads a field of an error."""
     if name in ("name", "message", "attempts"):
         return lambda f: getattr(base(f), name)
-    # An activity may fail with a name but without the fields that the file declares.
-    return lambda f: base(f).details.get(name)
+
+    def read(f: Frame) -> Any:
+        error = base(f)
+        return error.field(name) if isinstance(error, Caught) else error.details.get(name)
+
+    return read

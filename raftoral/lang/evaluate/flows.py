@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftoral.errors import Cancelled, RaftoralError, WorkflowFailed
+from raftoral.lang.evaluate.errors import Errors, handler_of
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.frames import (
     BREAK,
@@ -176,8 +177,11 @@ def while_flow(stem: str, condition: Pure, limit: Pure, body: Flow) -> Flow:
     return run
 
 
-def catching(body: Flow, handlers: tuple[tuple[frozenset[str], int | None, Flow], ...]) -> Flow:
+def catching(
+    body: Flow, handlers: tuple[tuple[frozenset[str], int | None, Flow], ...], errors: Errors
+) -> Flow:
     """Return the generator function of a `try` with its `catch` blocks."""
+    names = [each for each, _, _ in handlers]
 
     def run(f: Frame) -> Steps:
         original: BaseException
@@ -189,13 +193,14 @@ def catching(body: Flow, handlers: tuple[tuple[frozenset[str], int | None, Flow]
             original, failure = stop, WorkflowFailed("Cancelled", stop.reason)
         if nobody_catches(failure):
             raise original
+        found = handler_of(failure, names)
+        if found is None:
+            raise original
+        _, slot, handler = handlers[found[0]]
+        if slot is not None:
+            f[slot] = errors.caught(failure, found[1]) if f[0].shared.checks_errors else failure
         # Outside of `except`: what the handler raises has no hidden context.
-        for names, slot, handler in handlers:
-            if failure.name in names or (not names and failure.name != "Cancelled"):
-                if slot is not None:
-                    f[slot] = failure
-                return (yield from handler(f))
-        raise original
+        return (yield from handler(f))
 
     return run
 

@@ -39,10 +39,12 @@ class Exhausted(Exception):
 class Shared:
     """What all branches of one run share: what it knows of itself, and where each branch stands."""
 
-    __slots__ = ("__weakref__", "own", "places")
+    __slots__ = ("__weakref__", "checks_errors", "own", "places")
 
     def __init__(self, own: dict[str, Value]) -> None:
         self.own = own
+        self.checks_errors = True
+        """Whether the fields of a caught error are checked; see `raftoral.replay.rules`."""
         self.places: WeakKeyDictionary[Any, Frame] = WeakKeyDictionary()
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.evaluate import effects, flows, groups, pure
+from raftoral.lang.evaluate.errors import Errors
 from raftoral.lang.evaluate.expressions import Around, Function, expression, nothing
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FLOW, PURE, Flow, Frame, Pure
 from raftoral.lang.evaluate.notes import Noting
@@ -54,6 +55,7 @@ class Compiler:
         """What the statement that is compiled notes."""
         self.decoder = Decoder(dict(unit.records), dict(unit.enums), strict=False)
         self.results = {(name, version): result for name, version, _, result in unit.children}
+        self.errors = Errors(unit.errors, self.decoder)
         self.around = Around(self.decoder)
         self.number = 0
 
@@ -191,7 +193,7 @@ class Compiler:
             handler = flows.as_flow(*self.block(block, count=count))
             handlers.append((frozenset(names), slot, noting.way(way, handler)))
         if handlers:
-            flow = flows.catching(noting.passed(0, flow), tuple(handlers))
+            flow = flows.catching(noting.passed(0, flow), tuple(handlers), self.errors)
         if final is not None:
             flow = flows.finally_(flow, flows.as_flow(*self.block(final, count=count)))
         return FLOW, flow, None

@@ -21,7 +21,13 @@ def failure(value: Any) -> BaseException:
     if value.name == "Cancelled":
         return Cancelled(value.message)
     return WorkflowFailed(
-        value.name, value.message, value.details, attempts=value.attempts, where=value.where
+        value.name,
+        value.message,
+        value.details,
+        attempts=value.attempts,
+        where=value.where,
+        traceback=value.traceback,
+        classes=value.classes,
     )
 
 

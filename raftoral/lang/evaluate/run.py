@@ -28,6 +28,7 @@ from raftoral.lang.evaluate.frames import (
 )
 from raftoral.lang.evaluate.program import load
 from raftoral.replay.effects import current_scopes
+from raftoral.replay.rules import CURRENT, Rules, rules_of
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -50,11 +51,16 @@ class Evaluation:
     floats = False  # The language has none.
 
     def __init__(
-        self, program: Program, values: dict[str, Value], own: dict[str, Value] | None = None
+        self,
+        program: Program,
+        values: dict[str, Value],
+        own: dict[str, Value] | None = None,
+        rules: Rules = CURRENT,
     ) -> None:
         unit = program.unit
         self._unit = unit
         self._shared = Shared(own or {})
+        self._shared.checks_errors = rules.explains_failures
         self._frame: Frame = [Meter(unit.fuel, self._shared), *[None] * unit.slots]
         for slot, field in enumerate(unit.inputs, 1):
             self._frame[slot] = values[field[0]]
@@ -140,7 +146,7 @@ def begin(program: Program, values: Value, started: RunStarted | None = None) ->
         own["started"] = instant_of(started.at)
         own["generation"] = started.generation
         own["parent"] = started.parent or None
-    return Evaluation(program, values, own)
+    return Evaluation(program, values, own, CURRENT if started is None else rules_of(started.rules))
 
 
 def queries_of(data: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:

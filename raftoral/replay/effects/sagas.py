@@ -84,7 +84,9 @@ class Doubt:
         """Attempt the step again, with its idempotency key; return its compensation if it worked."""
         options, undo = self.step.options, self.step.options.undo
         assert undo is not None, "a step without a compensation is not in doubt"
-        again_allowed = not options.once or options.policy.repeats(self.failure.name, 1)
+        again_allowed = not options.once or options.policy.repeats(
+            self.failure.name, 1, self.failure.classes
+        )
         if not again_allowed or self.failure.name == "BadResult":
             why = (
                 "it may be attempted once only"

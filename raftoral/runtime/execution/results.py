@@ -137,4 +137,4 @@ async def respond(results: ResultAccess, data: bytes, function: str | None) -> t
         return True, await asyncio.wrap_future(future)
     except Exception as error:
         failure: Any = failure_of(error)
-        return False, pack(failure)
+        return False, pack(failure, floats=True)

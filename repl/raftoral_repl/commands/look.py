@@ -201,7 +201,8 @@ def _retries(session: Session, key: str) -> Output:
         yield f"{path_of(event)}: attempt {attempt} at {words.since_start(history, history.times[at])}, {then}"
         yield Line(f"  {error} {text_of(error.details) if error.details else ''}", "error")
         if error.where:
-            yield f"  raised at {error.where}; the log of its node has the whole traceback"
+            yield f"  raised at {error.where}"
+        yield from (f"  {line}" for line in error.traceback.splitlines())
     if not count:
         yield "no attempt has failed"
 

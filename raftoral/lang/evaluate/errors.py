@@ -1,0 +1,81 @@
+"""Errors at the border of a run: which `catch` takes one, and its fields as the program declares them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import WorkflowFailed
+from raftoral.lang.boundary import Misfit
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from raftoral.lang.boundary import Decoder
+    from raftoral.lang.ir import Node
+
+
+class Caught(WorkflowFailed):
+    """An error that is bound by ``catch ... as``, with its fields checked against their declaration.
+
+    A field that does not fit is reported when it is read, so a handler that does not need it still runs.
+    """
+
+    def __init__(self, error: WorkflowFailed, name: str, fields: Node, decoder: Decoder) -> None:
+        super().__init__(
+            error.name,
+            error.message,
+            error.details,
+            attempts=error.attempts,
+            where=error.where,
+            traceback=error.traceback,
+            classes=error.classes,
+        )
+        self._checked: dict[str, Any] = {}
+        for field in fields:
+            try:
+                self._checked |= decoder.fields(error.details, [field], name)
+            except Misfit as misfit:
+                self._checked[field[0]] = misfit
+
+    def field(self, name: str) -> Any:
+        """Return a declared field; `WorkflowFailed` ``BadValue`` if it is missing or of another type."""
+        value = self._checked.get(name)
+        if isinstance(value, Misfit):
+            raise WorkflowFailed("BadValue", f"the error's field {value} (the error was {self})")
+        return value
+
+
+class Errors:
+    """The errors that a program declares; ``field_names`` says which attributes of an exception are theirs."""
+
+    def __init__(self, declared: Node, decoder: Decoder) -> None:
+        self._fields, self._decoder = dict(declared), decoder
+        self.field_names = {
+            name: [each[0] for each in fields] for name, fields in declared if fields
+        }
+
+    def caught(self, error: WorkflowFailed, name: str) -> WorkflowFailed:
+        """Return an error as a `catch` of that name binds it."""
+        fields = self._fields.get(name)
+        return Caught(error, name, fields, self._decoder) if fields else error
+
+
+def handler_of(
+    error: WorkflowFailed, handlers: Sequence[Collection[str]]
+) -> tuple[int, str] | None:
+    """Return the index of the `catch` that takes an error, and the name that it takes it by.
+
+    The error's own name counts first, then those of its Python base classes, then a bare `catch`.
+    """
+    for name in _names(error):
+        for at, names in enumerate(handlers):
+            if name in names:
+                return at, name
+    bare = next((at for at, names in enumerate(handlers) if not names), None)
+    return None if bare is None or error.name == "Cancelled" else (bare, "")
+
+
+def _names(error: WorkflowFailed) -> Iterator[str]:
+    yield error.name
+    bases = (each.rpartition(".")[2] for each in error.classes)
+    yield from (name for name in bases if name != "Cancelled")
