@@ -18,6 +18,7 @@ from raftoral.lang.node import changed
 from raftoral.lang.source import Source, Span
 from raftoral.lint.allowed import allows_at, first_line, import_allows
 from raftoral.lint.body import Body
+from raftoral.lint.failures import check_error_names
 from raftoral.lint.keys import Keys
 from raftoral.lint.kinds import Names
 from raftoral.lint.mail import Mail
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Outside
     from raftoral.replay.effects import Workflow
 
-WARNINGS = frozenset({"RPY20", "RPY24"})
+WARNINGS = frozenset({"RPY20", "RPY24", "RPY26"})
 """The codes that stop nothing, because the text alone does not show whether it is a mistake."""
 
 
@@ -130,6 +131,9 @@ class Checker:
         for variable in module.names.values():
             if isinstance(variable, Variable):
                 self._assigned(variable, top)
+        if "WorkflowFailed" in module.source.text or "UpdateRefused" in module.source.text:
+            for function in module.functions:  # Activities and their helpers too.
+                check_error_names(Names(self._project, function), _Visit(self, function, ()))
 
     def _begin(self, function: Function, names: Names) -> None:
         kind = made_by_decorator(function, names)
@@ -194,6 +198,7 @@ class Checker:
             Body(names, visit).read()
             Steps(names, visit, flow=flow).read()
             Keys(names, visit).read()
+            check_error_names(names, visit)
             self._mail.read(names, flow=flow)
             self._comments(function)
 

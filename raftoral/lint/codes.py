@@ -494,6 +494,26 @@ _LIST: Final = (
             yield from Log(name)
         """,
     ),
+    _page(
+        "RPY26",
+        "a sentence as the name of an error",
+        """The first argument of `WorkflowFailed` is a name. Retry policies, filters and counts compare it,
+        and every reader of the run sees it, also without the scope `values`. Data belongs in the message
+        or the details.""",
+        """
+        @workflow("pay", version=1)
+        def pay(card: str) -> Flow[None]:
+            yield from Log("declined")
+            raise WorkflowFailed(f"card {card} was declined")
+        """,
+        """
+        @workflow("pay", version=1)
+        def pay(card: str) -> Flow[None]:
+            yield from Log("declined")
+            raise WorkflowFailed("CardDeclined", f"card {card} was declined")
+        """,
+        severity="warning",
+    ),
 )
 
 _PAGES: Final = {page.code: page for page in _LIST}

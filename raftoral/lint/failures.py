@@ -1,0 +1,55 @@
+"""Finds a sentence that is given as the name of an error (RPY26), in workflows and activities."""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint.modules import own_nodes
+from raftoral.lint.names import Builtin, Outside
+
+if TYPE_CHECKING:
+    from raftoral.lint.names import Targets
+    from raftoral.lint.uses import Visitor
+
+_ERRORS: Final = ("WorkflowFailed", "UpdateRefused")
+_SENTENCE_WORDS: Final = 3
+
+
+def check_error_names(names: Targets, visitor: Visitor) -> None:
+    """Report each error that a function makes with a message in the place of its name."""
+    for node in own_nodes(names.function.node):
+        if not isinstance(node, ast.Call) or not _is_error(node.func, names):
+            continue
+        for name in (*node.args[:1], *(each.value for each in node.keywords if each.arg == "name")):
+            if _is_message(name, names):
+                visitor.report(
+                    "RPY26",
+                    "the first argument is the error's name, not its message",
+                    name,
+                    "every reader sees this, also without the scope `values`",
+                    help=('give a constant name first: `WorkflowFailed("CardDeclined", message)`',),
+                )
+
+
+def _is_error(node: ast.expr, names: Targets) -> bool:
+    if getattr(node, "attr", None) not in (None, *_ERRORS):
+        return False
+    found = names.target(node)
+    path = found.dotted.split(".") if isinstance(found, Outside) else [""]
+    return path[0] == "raftoral" and path[-1] in _ERRORS
+
+
+def _is_message(node: ast.expr, names: Targets) -> bool:
+    """Return whether an expression is a sentence, or words with values between them."""
+    match node:
+        case ast.Constant(str(text)):
+            return len(text.split()) >= _SENTENCE_WORDS
+        case ast.JoinedStr() | ast.BinOp() | ast.Call(ast.Attribute(_, "format")):
+            texts = (each.value for each in ast.walk(node) if isinstance(each, ast.Constant))
+            return any(isinstance(text, str) and " " in text for text in texts)
+        case ast.Call(func, [ast.Name(name)]):
+            caught = (getattr(each, "name", None) for each in own_nodes(names.function.node))
+            return names.target(func) in (Builtin("str"), Builtin("repr")) and name in caught
+        case _:
+            return False
