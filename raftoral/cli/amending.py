@@ -46,7 +46,8 @@ def amend(
     with client(node) as http:
         deployed = {(view.name, view.version): view.meaning_hash for view in http.definitions()}
         changed = 0
-        for code, definition in pairs:
+        for code, read in pairs:
+            definition = read.in_format(http.status().format) if read.reach else read
             known = deployed.get((definition.name, definition.version))
             if known is None:
                 refuse(f"{definition} is not deployed, so there is nothing to amend")

@@ -120,6 +120,13 @@ def deploy(
     from raftoral.cli import render
 
     with client_of_all(node) as http:
+        if any(each.definition.reach for each in candidates) and (sign or not signature):
+            # Nodes of release 0.3 check the signature against the form that they know.
+            format_ = http.status().format
+            candidates = [
+                c._replace(definition=c.definition.in_format(format_)) for c in candidates
+            ]
+            signature = signature_of(sign, [each.definition for each in candidates])
         known = {(view.name, view.version): view for view in http.definitions()}
         new = [each for each in candidates if not _is_known(http, known, each.definition)]
         current = [_for_new_runs(known.values(), each.definition.name) for each in new]

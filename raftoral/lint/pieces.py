@@ -2,7 +2,8 @@
 
 Owns what counts: the workflow, the functions that the lint follows from it, the constants that they read,
 and the classes that they make objects of or look into. Activities, other workflows and what is installed
-do not count.
+do not count. `pieces_of` is the list of release 0.3 and must not change; `all_pieces_of` adds what
+`raftoral.lint.indirect` finds.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from textwrap import dedent
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lint.allowed import first_line
+from raftoral.lint.indirect import Piece, Reach, is_apart
 from raftoral.lint.modules import Class, Function, Variable
 from raftoral.lint.normal import normal, normal_workflow
 from raftoral.lint.uses import maker_of
-from raftoral.lint.variables import made_as
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -26,19 +27,41 @@ if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
     from raftoral.lint.names import Target
 
-Piece: TypeAlias = Function | Class | Variable
+_Digests: TypeAlias = tuple[tuple[str, bytes], ...]
 _Resolve: TypeAlias = "Callable[[ast.expr], Target | None]"
 _Kinds: TypeAlias = tuple[type[Function] | type[Variable], ...]
 
 _DIGEST_BYTES: Final = 8
 
 
-def pieces_of(read: Sequence[Names]) -> tuple[tuple[str, bytes], ...]:
+def pieces_of(read: Sequence[Names]) -> _Digests:
     """Return name and digest of each piece, the workflow first.
 
     ``read`` are the functions that the lint read for it. A digest knows nothing of modules, so a piece
     may move to another file.
     """
+    return _digests(_named(read))
+
+
+def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests]:
+    """Return `pieces_of` with the code that is reached indirectly, and the special methods of each class.
+
+    The second is a digest of their names by the name of the class, to notice one that is added.
+    """
+    found = _named(read)
+    reach = Reach(read, found)
+    found |= {piece: _line(piece) for piece in reach.pieces if piece not in found}
+    facts = tuple((name, _digest(line)) for name, line in reach.lines)
+    specials = {
+        (owner.node.name, _digest(" ".join(names))): None
+        for owner, names in reach.specials.items()
+        if owner not in found
+    }
+    return _digests(found) + facts, tuple(specials)
+
+
+def _named(read: Sequence[Names]) -> dict[Piece, str]:
+    """Return the line of each piece that the workflow or one of those pieces names."""
     workflow = read[0].function
     found: dict[Piece, str] = {names.function: _line(names.function) for names in read}
     found[workflow] = normal_workflow(workflow.node, _decorators(read[0]))
@@ -51,10 +74,14 @@ def pieces_of(read: Sequence[Names]) -> tuple[tuple[str, bytes], ...]:
         waiting.append((top, _decorators(names), (Variable, Function)))
     for resolve, code, kinds in waiting:
         for piece in _used(code, resolve, kinds):
-            if piece not in found and not _is_apart(piece, read[0]):
+            if piece not in found and not is_apart(piece, read[0]):
                 found[piece] = _line(piece)
                 top = partial(read[0].top, piece.module)
                 waiting.append((top, _code(piece), (Variable, Function)))
+    return found
+
+
+def _digests(found: dict[Piece, str]) -> _Digests:
     return tuple(
         (f"{piece.module.name}.{_name(piece)}", _digest(line))
         for piece, line in found.items()
@@ -98,17 +125,6 @@ def _used(code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds) -> Iterator
             case _:
                 continue
         yield from (one for one in map(resolve, owners) if isinstance(one, Class))
-
-
-def _is_apart(piece: Piece, names: Names) -> bool:
-    """Return whether this is an activity or another workflow."""
-    match piece:
-        case Function():
-            return maker_of(piece, names) is not None
-        case Variable():
-            return made_as(piece, names) is not None
-        case Class():
-            return False
 
 
 def _name(piece: Piece) -> str:

@@ -7,7 +7,7 @@ meaning; a Python definition carries digests of its code, so a node whose code d
 from __future__ import annotations
 
 import inspect
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from textwrap import dedent
@@ -35,7 +35,8 @@ Pieces: TypeAlias = tuple[tuple[str, bytes], ...]
 class Definition:
     """One version of one workflow. ``meaning_hash`` is what runs are pinned to.
 
-    ``amends`` are the meanings whose place it took: their runs go on with it.
+    ``amends`` are the meanings whose place it took: their runs go on with it. ``reach`` is the stored `Reach`
+    of a Python workflow, in format 3; it is empty if it would add nothing to the `Interface`.
     """
 
     name: str
@@ -46,6 +47,14 @@ class Definition:
     source: str
     ir: bytes
     amends: tuple[str, ...] = ()
+    reach: bytes = b""
+
+    def in_format(self, format_: int) -> Definition:
+        """Return this code as a cluster of that format stores it: before 3, as release 0.3 defines it."""
+        if format_ >= 3 or not self.reach:
+            return self
+        interface = Interface.of(self)
+        return replace(self, meaning_hash=_meaning(interface, interface.pieces), reach=b"")
 
     def runs(self, meaning_hash: str) -> bool:
         """Return whether a run that is pinned to that meaning goes on with this code."""
@@ -62,7 +71,8 @@ class Definition:
                 self.text_hash,
                 self.source,
                 self.ir,
-                *([self.amends] if self.amends else ()),
+                *([self.amends] if self.amends or self.reach else ()),
+                *([self.reach] if self.reach else ()),
             ]
         )
 
@@ -74,7 +84,8 @@ class Definition:
                 str(name), int(version), str(kind), str(meaning), str(text), str(src), bytes(ir), *more
             ]:  # fmt: skip
                 amends = cast("list[str]", more[0]) if more else ()
-                return cls(name, version, cast("Kind", kind), meaning, text, src, ir, tuple(amends))
+                head = name, version, cast("Kind", kind), meaning, text, src, ir
+                return cls(*head, tuple(amends), cast("bytes", more[1]) if more[1:] else b"")
             case _:
                 raise CorruptionError("these bytes hold no definition")
 
@@ -109,7 +120,7 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
     if known is None:
         from raftoral.lint.check import check_workflow
 
-        source, pieces = _code(workflow, checked or check_workflow(workflow))
+        source, pieces, reach = _code(workflow, checked or check_workflow(workflow))
         interface = Interface(
             tuple(workflow.signature.parameters),
             workflow.search,
@@ -118,26 +129,32 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
             pieces,
             tuple(one.__name__ for one in workflow.raises),
         )
-        # Where the code stands is not part of its meaning.
-        meaning = [*interface._replace(pieces=()), sorted(digest for _, digest in pieces)]
         known = _defined[workflow] = Definition(
             workflow.name,
             workflow.version,
             "python",
-            sha256(pack_record(meaning)).hexdigest(),
+            _meaning(interface, reach.pieces),
             sha256(source.encode()).hexdigest(),
             source,
             interface.encode(),
+            reach=b"" if reach == Reach(pieces) else pack_record(reach),
         )
     return known
 
 
-def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces]:
-    """Return a workflow's source, and the pieces that it is made of."""
+def _meaning(interface: Interface, pieces: Pieces) -> str:
+    # Where the code stands is not part of its meaning.
+    meaning = [*interface._replace(pieces=()), sorted(digest for _, digest in pieces)]
+    return sha256(pack_record(meaning)).hexdigest()
+
+
+def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, Reach]:
+    """Return a workflow's source, the pieces that it names, and all that it reaches."""
     from raftoral.lint import pieces
 
-    if checked.read:
-        return pieces.source_of(checked.read[0].function), pieces.pieces_of(checked.read)
+    if read := checked.read:
+        reach = Reach(*pieces.all_pieces_of(read))
+        return pieces.source_of(read[0].function), pieces.pieces_of(read), reach
     function = inspect.unwrap(workflow.function)
     try:
         if not Path(function.__code__.co_filename).exists():
@@ -145,7 +162,8 @@ def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces]:
             source = dedent(inspect.getsource(function))
             # What `exec` runs is called "<string>", and since 3.13 so is the text behind `python -c`.
             if f"def {function.__name__}(" in source:
-                return source, (pieces.typed(function.__qualname__, source),)
+                own = (pieces.typed(function.__qualname__, source),)
+                return source, own, Reach(own)
     except (OSError, TypeError, SyntaxError):
         pass
     raise UsageError(
@@ -186,7 +204,29 @@ class Interface(NamedTuple):
             ) from None
 
 
+class Reach(NamedTuple):
+    """All code of a Python workflow, with what it runs indirectly (`raftoral.lint.indirect`).
+
+    Its ``pieces`` take the place of those of the `Interface`. ``specials`` has, by the name of a class whose
+    objects come to the workflow, a digest of the names of its special methods.
+    """
+
+    pieces: Pieces
+    specials: Pieces = ()
+
+    @classmethod
+    def of(cls, definition: Definition) -> Reach:
+        """Return the reach of a Python definition; of one from release 0.3, the pieces that it names."""
+        if not definition.reach:
+            return cls(Interface.of(definition).pieces)
+        try:
+            return cast("Reach", _read_reach(definition.reach))
+        except (*UNREADABLE, TypeError) as error:
+            raise CorruptionError(f"the pieces of {definition} cannot be read: {error}") from None
+
+
 _read: Final = record_reader(Interface)
+_read_reach: Final = record_reader(Reach)
 
 
 def changes(deployed: Definition, here: Definition) -> str:
@@ -200,8 +240,12 @@ def changes(deployed: Definition, here: Definition) -> str:
         from raftoral.registry.legacy import is_same_code
 
         return "" if is_same_code(deployed.source, here.source) else f"`{deployed.name}`"
-    known = {digest for _, digest in new.pieces}
-    found = [f"`{name}`" for name, digest in old.pieces if digest not in known]
+    was, now = Reach.of(deployed), Reach.of(here)
+    known = {digest for _, digest in (*new.pieces, *now.pieces)}
+    found = [f"`{name}`" for name, digest in was.pieces if digest not in known]
+    classes = dict(now.specials)  # One that is gone was only named in a type hint.
+    added = [each for each in was.specials if each[0] in classes and each not in now.specials]
+    found = found or [f"`{name}`" for name, _ in added]
     options = ("search", "raises", "retention", "id_retention")
     found += [f"`{name}`" for name in options if getattr(old, name) != getattr(new, name)]
     return " and ".join(found[:3])

@@ -70,6 +70,7 @@ class Deploying:
     async def deploy(self, definition: Definition) -> DefinitionView:
         """Put a definition into the registry; the same meaning again changes nothing."""
         self._check_readable([definition])
+        definition = self._storable(definition)
         edited = await self._take_edits([definition])
         command = DeployVersion(definition.encode()).encode()
         result = await self._routing.propose(MANAGEMENT, command)
@@ -90,6 +91,10 @@ class Deploying:
     def _check(self, definitions: list[Definition], signature: bytes) -> None:
         if self._verifier is not None:
             self._verifier.check([each.encode() for each in definitions], signature)
+
+    def _storable(self, definition: Definition) -> Definition:
+        """Return a definition without what a node of an earlier release could neither store nor match."""
+        return definition.in_format(management.cluster_format(self._routing.topology))
 
     def _check_readable(self, definitions: list[Definition]) -> None:
         """Refuse what the release before cannot read, as long as a node may run it."""
@@ -128,6 +133,7 @@ class Deploying:
             self._check_readable(definitions)
             # Nodes of the release before know no such command. They get one after the other, as from there.
             return [await self.deploy(each) for each in definitions]
+        definitions = [*map(self._storable, definitions)]
         encoded = [each.encode() for each in definitions]
         if sum(map(len, encoded)) > DEPLOY_BYTES_MAX:
             raise LimitExceeded(
@@ -155,6 +161,7 @@ class Deploying:
 
     async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:
         self._check_readable([definition])
+        definition = self._storable(definition)
         command = AmendVersion(definition.encode(), instead_of).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return self._view(definition, new=bool(result[1]))

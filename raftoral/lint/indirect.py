@@ -1,0 +1,476 @@
+"""Project code that a workflow can run without naming it, such as a method of an object in its input.
+
+The source seldom shows the class of a receiver. So this collects the classes that reached code names or
+annotates, with their bases and the classes of their fields, and the attribute names that reached code uses.
+A member counts if its class and its name are both reached; special methods always count. That repeats until
+nothing is added. The result depends only on the source, and the lint reports nothing about it.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import deque
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from raftoral.lint.kinds import Names
+from raftoral.lint.modules import Class, Function, Module, Variable
+from raftoral.lint.names import Builtin, Outside
+from raftoral.lint.normal import normal
+from raftoral.lint.uses import maker_of
+from raftoral.lint.variables import made_as
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from raftoral.lint.names import Target
+
+Piece: TypeAlias = Function | Class | Variable
+_Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
+
+_VALIDATORS: Final = re.compile(
+    r"__(attrs_)?(pre|post)_init__|__get_(pydantic_\w+|validators)__|__pydantic_\w+__"
+)
+"""Special methods that run where data enters, not in a workflow."""
+
+_LITERALS: Final = (ast.Constant, ast.Tuple, ast.List, ast.Dict)
+_LOOKUPS: Final = ("getattr", "hasattr", "operator.attrgetter", "operator.methodcaller")
+_FACTORIES: Final = ("map", "functools.partial", "collections.defaultdict", "itertools.starmap")
+_RUN_ELSEWHERE: Final = ("Compute", "CallWorkflow", "StartWorkflow")
+
+
+def is_apart(piece: Piece, names: Names) -> bool:
+    """Return whether this is an activity or another workflow."""
+    match piece:
+        case Function():
+            return maker_of(piece, names) is not None
+        case Variable():
+            return made_as(piece, names) is not None
+        case Class():
+            return False
+
+
+class Reach:
+    """All that a workflow reaches from the pieces that it names.
+
+    ``pieces`` are functions, classes and variables. ``lines`` are further facts, each a name and a line to
+    digest: a class attribute, the class that a method is inherited from, a statement that fills a table.
+    ``specials`` has the names of the special methods of each class.
+    """
+
+    def __init__(self, read: Sequence[Names], named: Iterable[Piece]) -> None:
+        self._top = read[0]
+        self._names = {each.function: each for each in read}
+        self.pieces: dict[Piece, None] = dict.fromkeys(named)
+        self.lines: dict[tuple[str, str], None] = {}
+        self.specials: dict[Class, list[str]] = {}
+        self._waiting: deque[Piece] = deque(self.pieces)
+        self._seen: set[object] = set()
+        self._modules: dict[Module, None] = {}
+        self._open: dict[Module, None] = {}
+        """Modules that are passed as values or searched by name: their members count like those of a class."""
+        self._attributes: set[str] = set()
+        self._patterns: set[str] = set()
+        self._strings: set[str] = set()
+        self._any_string = False
+        """Whether an attribute is looked up by a computed name, which any string in the code may be."""
+        while self._advance():
+            pass
+
+    def _advance(self) -> bool:
+        """Read the waiting pieces and match the members; return whether anything was added."""
+        before = len(self._seen), len(self.pieces)
+        while self._waiting:
+            self._read(self._waiting.popleft())
+        for owner in [*self.specials]:
+            self._members(owner)
+        for module in [*self._open]:
+            for name in filter(self._is_used, [*module.names]):
+                self._named(self._top.in_module(module, name), made=True)
+        for module in [*self._modules]:
+            self._registrations(module)
+        return before != (len(self._seen), len(self.pieces))
+
+    def _first(self, key: object) -> bool:
+        is_new = key not in self._seen
+        self._seen.add(key)
+        return is_new
+
+    def _add(self, piece: Piece) -> None:
+        if is_apart(piece, self._top):
+            self._result(piece)
+        elif piece not in self.pieces:
+            self.pieces[piece] = None
+            self._waiting.append(piece)
+
+    def _scope(self, module: Module) -> Names:
+        return Names.at_top(self._top.project, module)
+
+    def _is_used(self, name: str) -> bool:
+        return (
+            name in self._attributes
+            or (self._any_string and name in self._strings)
+            or any(re.fullmatch(pattern, name) for pattern in self._patterns)
+        )
+
+    # -------------------------------------------------------------- code
+    def _read(self, piece: Piece) -> None:
+        self._modules[piece.module] = None
+        match piece:
+            case Function():
+                self._function(piece)
+            case Variable():
+                for statement in piece.statements:
+                    self._code(statement, self._scope(piece.module))
+            case Class():
+                self._class(piece)
+                for part in (*piece.node.decorator_list, *piece.node.keywords, *piece.node.body):
+                    if not isinstance(part, _Definition):
+                        self._in_class(part, piece)
+                    elif part.name.startswith("__") and not _VALIDATORS.fullmatch(part.name):
+                        self._member(part, piece)
+
+    def _function(self, function: Function) -> None:
+        if not self._first(function):
+            return
+        names = self._names.get(function) or Names(self._top.project, function)
+        node, made = function.node, maker_of(function, names)
+        decorators = [each for each in node.decorator_list if made is None or each is not made[1]]
+        for part in (*decorators, node.args, *node.body):
+            self._code(part, names)
+        self._annotation(node.returns, names)
+        if function.owner is not None:
+            self._class(function.owner)
+
+    def _code(self, node: ast.AST, names: Names, *, made: bool = True) -> None:
+        """Note what some code uses. ``made``: a class that it names may be instantiated."""
+        inside = [(each, made) for each in ast.iter_child_nodes(node)]
+        match node:
+            case ast.arg(annotation=note) | ast.AnnAssign(annotation=note):
+                self._annotation(note, names)
+                inside = [each for each in inside if each[0] is not note]
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                inner = names.function.names.get(node.name)
+                if isinstance(inner, Function) and inner.node is node:
+                    self._function(inner)  # Its text is part of the outer function's piece.
+                    return
+            case ast.Name(ctx=ast.Load()):
+                self._named(self._resolve(node, names), made=made)
+            case ast.Attribute(value, name):
+                self._attributes.add(name)
+                self._named(self._resolve(node, names), made=made)
+                is_module = isinstance(names.target(value), Module)
+                inside = [] if is_module else [(value, False)]
+            case ast.Call():
+                inside = [*self._call(node, names)]
+            case ast.Constant(str(text)):
+                self._strings.add(text)
+            case ast.MatchClass(kwd_attrs=attributes):
+                self._attributes.update(attributes)
+                inside = [(each, False) for each, _ in inside]
+            case ast.Subscript(ast.Call(ast.Name("globals")), key):
+                self._search(names.function.module, key)
+            case ast.Subscript(value, key):
+                inside = [(value, made), (key, False)]
+            case ast.BinOp() | ast.Compare():
+                inside = [(each, False) for each, _ in inside]
+            case ast.ExceptHandler(kind):
+                inside = [(each, each is not kind) for each, _ in inside]
+            case _:
+                pass
+        for each, is_made in inside:
+            self._code(each, names, made=is_made)
+
+    def _call(self, node: ast.Call, names: Names) -> Iterator[tuple[ast.AST, bool]]:
+        """Yield the parts of a call that the workflow runs, and whether a class there may be instantiated."""
+        callee = _dotted(names.target(node.func))
+        arguments = [*node.args]
+        if callee in _LOOKUPS:
+            keys = arguments[1:2] if callee.endswith("attr") else arguments
+            owner = names.target(arguments[0]) if arguments else None
+            for key in keys:
+                self._search(owner, key)
+            if isinstance(owner, Module):
+                del arguments[0]
+        is_undo = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
+        at = 0 if is_undo else 1
+        is_step = is_undo or (names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node))
+        if is_step and arguments[at:] and not isinstance(arguments[at], ast.Call):
+            self._result(names.target(arguments.pop(at)))
+        yield node.func, True
+        for each in (*arguments, *node.keywords):
+            yield each, callee in _FACTORIES
+
+    def _search(self, owner: Target | None, key: ast.expr) -> None:
+        """Note the names that a lookup such as ``getattr(owner, key)`` can find."""
+        match key:
+            case ast.Constant(str(text)):
+                pattern = "|".join(map(re.escape, text.split(".")))
+            case _:
+                pattern = _pattern(key)
+        if isinstance(owner, Module):
+            for name in [*owner.names]:
+                if re.fullmatch(pattern, name) and self._first((owner, name)):
+                    self._named(self._top.in_module(owner, name), made=True)
+        elif pattern.replace(".*", ""):
+            self._patterns.add(pattern)
+        else:
+            self._any_string = True
+
+    def _resolve(self, node: ast.expr, names: Names) -> Target | None:
+        """Return what `Names.target` does, or a nested class."""
+        found = names.target(node)
+        if found is None and isinstance(node, ast.Attribute):
+            owner = self._resolve(node.value, names)
+            if isinstance(owner, Class):
+                return self._nested(owner, node.attr)
+        return found
+
+    def _named(self, found: Target | None, *, made: bool) -> None:
+        match found:
+            case Function() | Variable():
+                self._add(found)
+            case Class():
+                self._class(found)
+                if made:
+                    self._add(found)
+            case Module():
+                self._open[found] = None
+                self._first(found)
+            case _:
+                pass
+
+    # -------------------------------------------------------------- types
+    def _result(self, step: Target | None) -> None:
+        """Note the classes that an activity or another workflow returns; its code is free."""
+        if isinstance(step, Variable) and (made := made_as(step, self._top)):
+            step = self._top.top(step.module, made[1])
+        if isinstance(step, Function):
+            self._annotation(step.node.returns, self._scope(step.module))
+
+    def _annotation(self, note: ast.AST | None, names: Names, owner: Class | None = None) -> None:
+        """Note the classes in a type, also behind strings and aliases; ``owner`` is the class around it."""
+        for node in ast.walk(note) if note is not None else ():
+            match node:
+                case ast.Constant(str(text)):
+                    self._annotation(_parsed(text), names, owner)
+                case ast.Name(name) if owner and (inner := self._nested(owner, name)):
+                    self._class(inner)
+                case ast.Name() | ast.Attribute():
+                    found = self._resolve(node, names)
+                    if isinstance(found, Class):
+                        self._class(found)
+                    for module, value in self._aliased(node, found, names):
+                        if self._first(value):
+                            self._annotation(value, self._scope(module))
+                case _:
+                    pass
+
+    def _aliased(
+        self, node: ast.expr, found: Target | None, names: Names
+    ) -> Iterator[tuple[Module, ast.expr]]:
+        """Yield the types that an alias stands for: ``X = A | B``, or ``type X = A | B``."""
+        if isinstance(found, Variable):
+            yield from ((found.module, each) for each in found.values if each is not None)
+            return
+        place = (names.function.module, ast.unparse(node)) if found is None else None
+        if isinstance(found, Outside):
+            place = names.project.find(found.dotted, found.module)
+        elif place and isinstance(node, ast.Attribute):
+            module = names.target(node.value)
+            place = (module, node.attr) if isinstance(module, Module) else None
+        for statement in place[0].tree.body if place else ():
+            parts = vars(statement)  # Python 3.11 has no `ast.TypeAlias`.
+            if place and type(statement).__name__ == "TypeAlias" and parts["name"].id == place[1]:
+                yield place[0], parts["value"]
+
+    # -------------------------------------------------------------- classes
+    def _class(self, owner: Class) -> None:
+        """Note that objects of a class may come to the workflow."""
+        if not self._first(owner):
+            return
+        self._modules[owner.module] = None
+        self.specials[owner] = sorted(
+            {name for each in self._lineage(owner) for name in each.methods if _is_special(name)}
+        )
+        scope = self._scope(owner.module)
+        for base in owner.node.bases:
+            self._annotation(base, scope)
+        for part in owner.node.body:
+            if isinstance(part, ast.AnnAssign):
+                self._annotation(part.annotation, scope, owner)
+
+    def _lineage(self, owner: Class) -> list[Class]:
+        """Return a class and its bases in the project, depth first."""
+        found, waiting = [], [owner]
+        while waiting:
+            if (each := waiting.pop(0)) not in found:
+                found.append(each)
+                bases = [b.value if isinstance(b, ast.Subscript) else b for b in each.node.bases]
+                targets = [self._top.top(each.module, base) for base in bases]
+                waiting[:0] = [base for base in targets if isinstance(base, Class)]
+        return found
+
+    def _nested(self, owner: Class, name: str) -> Class | None:
+        for part in owner.node.body:
+            if isinstance(part, ast.ClassDef) and part.name == name:
+                known = (each for each in self.specials if each.node is part)
+                made = (each.owner for each in owner.module.functions if each.owner)
+                return next(known, None) or next(
+                    (each for each in made if each.node is part), Class(owner.module, part)
+                )
+        return None
+
+    def _members(self, owner: Class) -> None:
+        """Count the members of a class that are special, or whose names are used."""
+        taken: set[str] = set()
+        for home in self._lineage(owner):
+            members = [(name, part) for part in home.node.body for name in self._binds(part, home)]
+            for name, part in members:
+                is_code = not isinstance(getattr(part, "value", None), _LITERALS)
+                if name in taken or not ((_is_special(name) and is_code) or self._is_used(name)):
+                    continue
+                if home is owner:
+                    self._member(part, owner, name)
+                else:  # So that an override which is added later is a change.
+                    self._fact(owner, name, f"from {home.node.name}")
+            taken.update(name for name, _ in members)
+
+    def _binds(self, part: ast.stmt, owner: Class) -> list[str]:
+        """Return the methods and class attributes that a statement defines; fields are data."""
+        match part:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
+                return [name]
+            case ast.Assign(targets):
+                return [each.id for each in targets if isinstance(each, ast.Name)]
+            case ast.AnnAssign(ast.Name(name), note, ast.expr()):
+                is_constant = re.match(r"'?(\w+\.)?(ClassVar|Final)\b", ast.unparse(note))
+                return [name] if is_constant or self._is_plain(owner) else []
+            case _:
+                return []
+
+    def _is_plain(self, owner: Class) -> bool:
+        """Return whether no decorator and no base from a library can turn annotations into fields."""
+        return not any(
+            each.node.decorator_list
+            or any(
+                _dotted(self._top.top(each.module, base)) not in ("", "object", "abc.ABC")
+                for base in each.node.bases
+            )
+            for each in self._lineage(owner)
+        )
+
+    def _member(self, part: ast.stmt, owner: Class, name: str = "") -> None:
+        if not self._first((part, name)):
+            return
+        if isinstance(part, ast.ClassDef):
+            self._named(self._nested(owner, part.name), made=False)
+        elif isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
+            # Not `owner.methods`, where a property's setter has replaced its getter.
+            method = next(each for each in owner.module.functions if each.node is part)
+            if owner in self.pieces and part.name.startswith("__"):
+                self._function(method)  # The piece of the class has its text.
+            else:
+                self._add(method)
+        elif not self._is_data(part, owner):
+            self._fact(owner, name, normal(part))
+            self._in_class(part, owner)
+
+    def _is_data(self, part: ast.stmt, owner: Class) -> bool:
+        """Return whether an assignment declares a field or configures a model, such as ``n = attr.ib()``."""
+        match part:
+            case ast.Assign(value=ast.Call(func)) if not self._is_plain(owner):
+                return isinstance(self._top.top(owner.module, func), Outside)
+            case _:
+                return False
+
+    def _in_class(self, part: ast.AST, owner: Class) -> None:
+        """Read a statement of a class body, where a plain name may be another member."""
+        value = getattr(part, "value", None)
+        for node in ast.walk(value) if isinstance(value, ast.AST) else ():
+            if isinstance(node, ast.Name):
+                self._attributes.add(node.id)
+        self._code(part, self._scope(owner.module))
+
+    def _fact(self, owner: Class, name: str, line: str) -> None:
+        qualname = f"{owner.node.name}.{name}"
+        self.lines[f"{owner.module.name}.{qualname}", f"{qualname} {line}"] = None
+
+    # -------------------------------------------------------------- tables
+    def _registrations(self, module: Module) -> None:
+        """Count what a module puts into a table that is reached: by a decorator, a call or an assignment."""
+        for statement in module.tree.body:
+            if statement in self._seen:
+                continue
+            match statement:
+                case ast.FunctionDef() | ast.ClassDef():
+                    fillers = statement.decorator_list
+                case ast.Expr(ast.Call() as call):
+                    fillers = [call]
+                case ast.Assign([ast.Subscript() | ast.Attribute() as target]):
+                    fillers = [target]
+                case _:
+                    continue
+            if not any(self._fills(each, module) for each in fillers):
+                continue
+            self._seen.add(statement)
+            if isinstance(statement, ast.ClassDef):
+                self._named(module.names.get(statement.name), made=True)  # type: ignore[arg-type]
+            elif isinstance(statement, ast.FunctionDef):
+                self._add(next(each for each in module.functions if each.node is statement))
+            else:
+                self.lines[f"{module.name}.{ast.unparse(fillers[0]):.40}", normal(statement)] = None
+                self._code(statement, self._scope(module))
+
+    def _fills(self, node: ast.expr, module: Module) -> bool:
+        """Return whether a decorator, call or target at the top of a module changes a reached piece."""
+        while isinstance(node, ast.Call):
+            node = node.func
+        if isinstance(found := self._top.top(module, node), Function):
+            named = {each.id for each in ast.walk(found.node) if isinstance(each, ast.Name)}
+            tables = [self._top.in_module(found.module, name) for name in named]
+            return any(
+                isinstance(each, Variable) and each.changed and each in self.pieces
+                for each in tables
+            )
+        if not isinstance(node, ast.Attribute | ast.Subscript):
+            return False
+        table = self._top.top(module, node.value)
+        return isinstance(table, Variable | Function) and table in self.pieces
+
+
+def _is_special(name: str) -> bool:
+    """Return whether Python or `enum` calls a method by itself."""
+    is_dunder = name.startswith("__") and name.endswith("__")
+    return (is_dunder or name == "_missing_") and not _VALIDATORS.fullmatch(name)
+
+
+def _is_chained(call: ast.Call) -> bool:
+    """Return whether this is an option of an effect, such as ``.retry(3)``."""
+    return isinstance(call.func, ast.Attribute) and isinstance(call.func.value, ast.Call)
+
+
+def _dotted(found: Target | None) -> str:
+    if isinstance(found, Outside):
+        return found.dotted
+    return found.name if isinstance(found, Builtin) else ""
+
+
+def _pattern(text: ast.expr) -> str:
+    """Return a regular expression for the strings that an f-string or a concatenation can give."""
+    match text:
+        case ast.Constant(str(literal)):
+            return re.escape(literal)
+        case ast.JoinedStr(parts):
+            return "".join(map(_pattern, parts))
+        case ast.BinOp(left, ast.Add(), right):
+            return _pattern(left) + _pattern(right)
+        case _:
+            return ".*"
+
+
+def _parsed(text: str) -> ast.expr | None:
+    try:
+        return ast.parse(text, mode="eval").body
+    except (SyntaxError, ValueError):
+        return None

@@ -1,0 +1,232 @@
+"""Project code that a workflow runs without naming it is part of its version; unused code is not."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+
+import pytest
+
+from raftoral.lint.check import check_paths
+from raftoral.registry.apps import load_file
+from raftoral.registry.definition import Definition, Interface, changes, python_definition
+
+FLOW = """
+import operator
+import shop
+from raftoral import Compute, Flow, ReceiveSignal, workflow
+
+@workflow("order", version=1)
+def order(order: shop.Order) -> Flow[int]:
+    go = yield from ReceiveSignal("go", shop.Approval)
+    quote = yield from Compute("quote", shop.quote)
+    yield from Compute("ship", shop.carrier.ship)
+    return {}
+"""
+SHOP = """
+import functools
+import time
+from dataclasses import dataclass
+from enum import Enum
+from typing import ClassVar, Optional
+
+import pydantic
+from raftoral import activity
+
+class Tier(Enum):
+    GOLD = "gold"
+    def rebate(self): return "<rebate>"
+
+class Priced:
+    def cost(self): return "<cost>" and self.tax()
+    def tax(self): return "<tax>"
+
+@dataclass
+class Line(Priced):
+    count: int = len("<default>")
+    RATE: ClassVar[str] = "<rate>"
+    def __lt__(self, other): return "<less>"
+    def __post_init__(self): return "<post-init>"
+    def unused(self): return "<unused>"
+    @property
+    def weight(self): return "<getter>"
+    @weight.setter
+    def weight(self, value): pass
+    def on_paid(self): return "<on-paid>"
+    def stamp(self): return time.time() and "<stamp>"
+    # more of Line
+
+class Card(pydantic.BaseModel):
+    number: str = pydantic.Field(max_length=len("<limit>"))
+    def fee(self): return "<fee>"
+    @pydantic.field_validator("number")
+    @classmethod
+    def check(cls, value): return "<validator>"
+
+Payment = Card | None
+
+@dataclass
+class Order:
+    @dataclass
+    class Note:
+        def words(self): return "<nested>"
+    lines: "list[Line]"
+    tier: Optional[Tier]
+    payment: Payment
+    note: Note
+    # more of Order
+
+@dataclass
+class Approval:
+    def is_valid(self): return "<signal>"
+    def __post_init__(self): return "<signal-validator>"
+
+@dataclass
+class Quote:
+    def net(self): return "<result>"
+
+@activity("quote")
+def quote() -> Quote: return "<activity>"
+
+class Carrier:
+    def ship(self): return "<method-activity>"
+carrier = Carrier()
+
+class Tariff:
+    base: str = "<attribute>"
+    def price(self): return helper()
+class Night:
+    def __init__(self): self.extra = "<init>"
+    def __call__(self): return "<call>"
+class Stranger:
+    def cost(self): return "<stranger>"
+
+def helper(): return "<helper>"
+def tariff_for(order): return Tariff()
+def total(lines): return sum(line.cost() for line in lines)
+def by_name(module): return module.helper()
+def rule_a(): return "<rule>"
+KINDS = {"night": Night}
+
+@functools.singledispatch
+def show(value): return ""
+@show.register(int)
+def _(value): return "<dispatch>"
+@show.register(str)
+def _(value): return ""
+
+HANDLERS = {}
+def handles(function):
+    HANDLERS[function.__name__] = function
+    return function
+@handles
+def refund(): return "<registered>"
+HANDLERS["other"] = lambda: "<assigned>"
+"""
+
+
+@pytest.fixture
+def define(tmp_path):
+    """Return a function that registers the workflow as a new process would."""
+    path = [*sys.path]
+
+    def define(expression, old="", new=""):
+        assert old in SHOP
+        (tmp_path / "flow.py").write_text(FLOW.format(expression))
+        (tmp_path / "shop.py").write_text(SHOP.replace(old, new))
+        for name in ("flow", "shop"):
+            sys.modules.pop(name, None)
+        return Definition.decode(python_definition(load_file(tmp_path / "flow.py").order).encode())
+
+    yield define
+    sys.path[:] = path
+    for name in ("flow", "shop"):
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.parametrize(
+    ("expression", "mark", "piece"),
+    [
+        ("shop.total(order.lines)", "cost", "Priced.cost"),
+        ("shop.total(order.lines)", "tax", "Priced.tax"),
+        ("max(map(lambda line: line.cost(), order.lines))", "cost", "Priced.cost"),
+        ("shop.tariff_for(order).price()", "helper", "helper"),
+        ("sorted(order.lines)", "less", "Line.__lt__"),
+        ("order.lines[0].weight", "getter", "Line.weight"),
+        ("order.lines[0].RATE", "rate", "Line.RATE"),
+        ("order.tier.rebate()", "rebate", "Tier.rebate"),
+        ("order.payment.fee()", "fee", "Card.fee"),
+        ("order.note.words()", "nested", "Order.Note.words"),
+        ("[each.is_valid() for each in [go]]", "signal", "Approval.is_valid"),
+        ("[each.net() for each in [quote]]", "result", "Quote.net"),
+        ("shop.KINDS[order.kind]()()", "call", "Night"),
+        ("shop.KINDS[order.kind]().extra", "init", "Night"),
+        ('getattr(order.lines[0], f"on_{order.kind}")()', "on-paid", "Line.on_paid"),
+        ('[getattr(order.payment, name)() for name in ("fee",)]', "fee", "Card.fee"),
+        ('operator.methodcaller("fee")(order.payment)', "fee", "Card.fee"),
+        ('getattr(shop, "rule_" + order.kind)()', "rule", "rule_a"),
+        ("shop.by_name(shop)", "helper", "helper"),
+        ("shop.show(1)", "dispatch", "_"),
+        ("shop.HANDLERS[order.kind]()", "registered", "refund"),
+        ("shop.HANDLERS[order.kind]()", "assigned", "HANDLERS['other']"),
+    ],
+)
+def test_an_edit_of_code_that_is_reached_indirectly_is_named(expression, mark, piece, define):
+    """It changes the hash too, so `amend` takes it."""
+    before, after = define(expression), define(expression, f"<{mark}>", "edited")
+    assert changes(before, after) == f"`shop.{piece}`"
+    assert before.meaning_hash != after.meaning_hash
+
+
+@pytest.mark.parametrize(
+    ("place", "method", "piece"),
+    [
+        ("# more of Line", "def cost(self): return 0", "shop.Line.cost"),
+        ("# more of Order", "def __bool__(self): return False", "Order"),
+    ],
+)
+def test_a_new_override_or_special_method_is_a_change(place, method, piece, define):
+    """It takes the place of what ran before, though no line of that is edited."""
+    expression = "order and shop.total(order.lines)"
+    assert changes(define(expression), define(expression, place, method)) == f"`{piece}`"
+
+
+def test_what_the_workflow_cannot_run_stays_free(define):
+    """Unused methods, other classes, validators, limits, defaults of its input, and activities."""
+    expression = "shop.total(order.lines) + order.lines[0].count + len(order.payment.number)"
+    before = define(expression)
+    marks = """unused stranger getter rate fee post-init validator signal-validator limit default
+        activity method-activity helper registered dispatch"""
+    edits = [(f"<{mark}>", "edited") for mark in marks.split()]
+    edits += [("# more of Line", "def other(self): pass"), ("# more of Order", "more: int = 0")]
+    for old, new in edits:
+        after = define(expression, old, new)
+        assert (changes(before, after), after.meaning_hash) == ("", before.meaning_hash), old
+
+
+def test_indirect_code_adds_no_lint_errors(define, tmp_path):
+    """That a method of this name runs is only possible, not certain."""
+    define("[line.stamp() for line in list(order.lines)[1:]]")
+    found = [one for report in check_paths([tmp_path]).reports for one in report.diagnostics]
+    assert [one.message for one in found if "time" in one.message] == []
+
+
+def test_a_version_of_release_0_3_keeps_running_and_gains_the_pieces_by_amend(define):
+    """Its form is also what a cluster stores until its upgrade is finished."""
+    expression = "shop.total(order.lines)"
+    here, edited = define(expression), define(expression, "<cost>", "edited")
+    stored = here.in_format(2)
+    assert here.in_format(3) is here
+    assert (stored.reach, stored.ir) == (b"", here.ir)
+    assert "shop.Priced.cost" not in dict(Interface.of(stored).pieces)
+    assert stored.meaning_hash == edited.in_format(2).meaning_hash != here.meaning_hash
+    assert changes(stored, here) == changes(stored, edited) == ""
+    assert changes(replace(here, amends=(stored.meaning_hash,)), edited) == "`shop.Priced.cost`"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="`type` statements came in Python 3.12")
+def test_a_type_statement_is_followed(define, monkeypatch):
+    """Like an alias that is assigned."""
+    monkeypatch.setitem(globals(), "SHOP", SHOP.replace("Payment =", "type Payment ="))
+    before, after = (define("order.payment.fee()", "<fee>", each) for each in "ab")
+    assert changes(before, after) == "`shop.Card.fee`"
