@@ -14,6 +14,7 @@ import pydantic
 import pytest
 
 from raftoral import BlockingNode, Flow, Money, ReceiveSignal, Registry, workflow
+from tests.test_types import EVERYTHING, carrying, holder
 
 DOCS = Path(__file__).parents[2] / "docs"
 FLOWS = """
@@ -64,8 +65,9 @@ def buy(order: Order) -> Flow[Order]:
 @pytest.fixture(scope="module")
 def node():
     """A node whose workflows have many kinds of types, and names that generators could confuse."""
+    registry = Registry(workflows=[buy, carrying(holder(EVERYTHING))])
     anywhere = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
-    with BlockingNode(Registry(workflows=[buy]), groups=1, **anywhere) as made:
+    with BlockingNode(registry, groups=1, **anywhere) as made:
         made.deploy(FLOWS)
         yield made
 
