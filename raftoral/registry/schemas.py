@@ -7,7 +7,7 @@ not have the code, only the names of the parameters are known.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.convert import flow_result, hints_of, schema_of
 from raftoral.lang.evaluate.program import load
@@ -43,8 +43,8 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
 
     def schema(kind: Any) -> Schema:
         found, more = schema_of(kind, f"#/components/schemas/{prefix}{{name}}")
-        components.update({f"{prefix}{name}": each for name, each in more.items()})
-        return found
+        components.update({f"{prefix}{name}": _portable(each) for name, each in more.items()})
+        return cast("Schema", _portable(found))
 
     workflow = registry.workflows.get((definition.name, definition.version))
     if workflow is None:
@@ -67,6 +67,25 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     return Schemas(
         workflow.name, _record(fields), result, mail("signal"), mail("update"), components
     )
+
+
+def _portable(schema: Any) -> Any:
+    """Return an equivalent schema without two forms at which generators of clients stop.
+
+    They are ``"items": false`` of a tuple, and an enum with values of several types.
+    """
+    if isinstance(schema, list):
+        return [*map(_portable, schema)]
+    if not isinstance(schema, dict):
+        return schema
+    schema = {key: _portable(each) for key, each in schema.items()}
+    if schema.get("items") is False and "prefixItems" in schema:
+        del schema["items"]
+        schema["maxItems"] = len(schema["prefixItems"])
+    values = schema.get("enum")
+    if isinstance(values, list) and len({*map(type, values)} - {type(None)}) > 1:
+        schema["anyOf"] = [{"const": each} for each in schema.pop("enum")]
+    return schema
 
 
 def _record(fields: Iterable[tuple[str, Schema, bool]]) -> Schema:

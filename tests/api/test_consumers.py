@@ -123,10 +123,14 @@ def test_a_client_generated_from_openapi_has_every_operation_and_calls_a_node(no
     """The generator drops what it cannot read with a warning, so a warning fails."""
     token = node.create_token("all")
     with httpx.Client(trust_env=False, timeout=60) as web:
-        page = web.get(f"{node.node.url}/openapi.json", headers={"authorization": f"Bearer {token}"})
+        page = web.get(
+            f"{node.node.url}/openapi.json", headers={"authorization": f"Bearer {token}"}
+        )
     (tmp_path / "api.json").write_bytes(page.content)
     (tmp_path / "config.json").write_text('{"post_hooks": []}')
-    options = "--path api.json --config config.json --meta none --output-path made --fail-on-warning"
+    options = (
+        "--path api.json --config config.json --meta none --output-path made --fail-on-warning"
+    )
     python(tmp_path, "-m", "openapi_python_client", "generate", *options.split())
     made = {file.stem.rstrip("_") for file in tmp_path.glob("made/api/default/[a-z]*.py")}
     paths = page.json()["paths"].values()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.errors import DefinitionRefused, LimitExceeded, UnknownDefinition
+from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
 from raftoral.formats import OLDEST
 from raftoral.ids import MANAGEMENT
 from raftoral.lang.compile import compile_source
@@ -19,7 +19,7 @@ from raftoral.lang.verify import new_forms
 from raftoral.machines import management
 from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
 from raftoral.registry import catalog
-from raftoral.registry.definition import Definition, python_definition, rwf_definition
+from raftoral.registry.definition import Definition, Reach, python_definition, rwf_definition
 from raftoral.runtime.views import DefinitionView, checks_of
 
 if TYPE_CHECKING:
@@ -94,7 +94,19 @@ class Deploying:
 
     def _storable(self, definition: Definition) -> Definition:
         """Return a definition without what a node of an earlier release could neither store nor match."""
-        return definition.in_format(management.cluster_format(self._routing.topology))
+        if not definition.reach:
+            return definition
+        try:
+            Reach.of(definition)
+            earlier = definition.in_format(OLDEST)
+        except CorruptionError as error:
+            raise DefinitionRefused(str(error)) from None
+        topology = self._routing.topology
+        # Of a removed version only the hash is kept, and release 0.3 may have made it.
+        removed = catalog.standing(topology, definition.name, definition.version)
+        if removed.state == catalog.REMOVED and removed.meaning_hash == earlier.meaning_hash:
+            return earlier
+        return definition.in_format(management.cluster_format(topology))
 
     def _check_readable(self, definitions: list[Definition]) -> None:
         """Refuse what the release before cannot read, as long as a node may run it."""
