@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from raftoral.convert import flow_result, hints_of, schema_of
 from raftoral.lang.evaluate.program import load
 from raftoral.registry.definition import Interface
+from raftoral.values import Money
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
 
 Schema = dict[str, Any]
+
+_MONEY_AS_A_CLASS: Final = schema_of(Money, "{name}")[1].get("Money")
 
 
 class Schemas(NamedTuple):
@@ -44,6 +47,9 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     def schema(kind: Any) -> Schema:
         found, more = schema_of(kind, f"#/components/schemas/{prefix}{{name}}")
         components.update({f"{prefix}{name}": _portable(each) for name, each in more.items()})
+        for name, each in more.items():
+            if each == _MONEY_AS_A_CLASS:  # In JSON it is a string.
+                components[f"{prefix}{name}"] = {"type": "string", "examples": ["9.99EUR"]}
         return cast("Schema", _portable(found))
 
     workflow = registry.workflows.get((definition.name, definition.version))
