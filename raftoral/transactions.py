@@ -27,12 +27,12 @@ from raftoral.errors import (
     ResultExpired,
     UnknownRun,
     UsageError,
-    WorkflowFailed,
 )
 from raftoral.replay import history
 from raftoral.replay.context import attempt_context
 from raftoral.replay.effects import Activity, as_span
 from raftoral.replay.memory import Memory
+from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED
 from raftoral.replay.packing import result_bytes
 from raftoral.values import millis_of
 
@@ -236,8 +236,7 @@ class _Step:
             if isinstance(error, Duplicate):
                 return self._stored()
             self._explain_missing_table()
-            if self._context.attempt > 1:
-                raise _unknown(error) from error
+            _mark(error, UNREACHED)
             raise
         return result
 
@@ -272,12 +271,13 @@ class _Step:
         """Return the result that is committed under the key."""
         try:
             stored = self._database.select(self.row.key)
-            data = None if stored is None else self._database.wait(self._results.open(stored))
-            if data is not None:
+            if stored is not None:
+                data = self._database.wait(self._results.open(stored))
                 return from_plain(unpack(data), result_type(self._function))
         except Exception as error:
-            raise _unknown(error) from error
-        raise _unknown(ended_early(self._function.__qualname__))
+            _mark(error, UNKNOWN)
+            raise
+        raise ended_early(self._function.__qualname__)
 
     def _after_failed_commit(self, error: Exception) -> Any:
         """Find out whether the transaction committed: the response may be lost, or a hook may have raised."""
@@ -287,7 +287,7 @@ class _Step:
                 self._database.insert(self.row)
                 raise _Absent  # noqa: TRY301
         except _Absent:
-            pass
+            _mark(error, FAILED)
         except Duplicate:
             log.error(  # noqa: TRY400 - the traceback is that of `error`
                 "run %s, step %s is committed and counts as done, despite this error",
@@ -297,7 +297,7 @@ class _Step:
             )
             return self._stored()
         except Exception:
-            raise _unknown(error) from error
+            _mark(error, UNKNOWN)
         raise error
 
     def _explain_missing_table(self) -> None:
@@ -316,9 +316,9 @@ def ended_early(name: str) -> UsageError:
     )
 
 
-def _unknown(error: Exception) -> WorkflowFailed:
-    """Return a failure that leaves open whether the step has committed, so that a saga finds out."""
-    return WorkflowFailed(type(error).__name__, str(error), {"outcome": "unknown"})
+def _mark(error: Exception, outcome: str) -> None:
+    """State whether the step may have committed despite this error, so that a saga knows whether to find out."""
+    vars(error)["outcome"] = outcome
 
 
 def _now() -> int:

@@ -5,18 +5,42 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from typing import TYPE_CHECKING, Any
+import time
+from typing import TYPE_CHECKING, Any, Final, Self
 
-from raftoral.api.embedded import BlockingNode
+from raftoral.api.embedded import BlockingNode, Node
+from raftoral.api.workers import LOOK_EVERY_S
 from raftoral.django import project, recording
-from raftoral.errors import Unavailable
+from raftoral.errors import Unavailable, UnknownDefinition, UsageError
+from raftoral.registry.python import as_input
+from raftoral.replay.context import attempt_context
 from raftoral.runtime.blocking import BlockingRun
 from raftoral.runtime.runs import Run
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
+    from raftoral.runtime.operations.runs import Start
+
 log = logging.getLogger("raftoral.django")
+
+HANDOVER_S: Final = 10.0
+"""How long a new worker may need to take over, once the old node's activities have had their grace time."""
+
+
+class _ReloadingNode(Node):
+    """During a reload the node is an old worker, which may lack a workflow that this process has."""
+
+    async def _started(self, op: Start) -> Run[Any]:
+        deadline = time.monotonic() + self.config.stop_grace.total_seconds() + HANDOVER_S
+        while True:
+            try:
+                return await super()._started(op)
+            except UnknownDefinition:
+                is_ours = recording.registered(op.workflow, op.version) is not None
+                if self.role == "client" or not is_ours or time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(LOOK_EVERY_S)
 
 
 class ProjectNode(BlockingNode):
@@ -28,36 +52,35 @@ class ProjectNode(BlockingNode):
 
     def __getattr__(self, name: str) -> Any:
         """Finish the construction when one of its attributes is first needed."""
-        if name.startswith("__") or name not in ("node", *_STATE):
+        if name not in _STATE:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         with self._configuring:
             if "node" not in vars(self):
-                made = BlockingNode(project.registry(), **{**project.options(), "role": "client"})
-                made._deferred = True  # noqa: SLF001 - its state becomes that of this object
-                vars(self).update(vars(made))
+                options = {**project.options(), "role": "client"}
+                inner = _ReloadingNode(project.registry(), **options)
+                vars(self).update(vars(BlockingNode()), node=inner, _deferred=True)
         return vars(self)[name]
 
     def start(self, workflow: Any = None, /, *args: Any, **options: Any) -> Any:
         """Make this process a server; or, with a workflow, start a run. See `Node.start`."""
-        if workflow is not None:
+        if workflow is None:
+            return super().start() if self._serves else self._become_server()
+        if recording.current() is None:
             return super().start(workflow, *args, **options)
-        if not self._serves:
-            self.stop()
-            self.node.role = project.configured().get("role")
-            if self.node.config.data is None:
-                log.warning(
-                    'RAFTORAL has no "data" folder, so runs are lost when this process ends'
-                )
-        elif self._is_forked():
-            return super().start()
-        try:
-            super().start()
-        except BaseException:
-            if not self._serves:
-                self.stop()
-            raise
+        own = {key: options.pop(key, None) for key in ("id", "version", "policy", "request")}
+        return self.start_run(workflow, as_input(args, options), **own)
+
+    def _become_server(self) -> Self:
+        self.stop()
+        self.node.role = project.configured().get("role")
+        if self.node.config.data is None:
+            log.warning('RAFTORAL has no "data" folder, so runs are lost when this process ends')
         self._serves = True
-        return self
+        try:
+            return super().start()
+        except BaseException:
+            self.stop()
+            raise
 
     def stop(self) -> None:
         """Stop the node. Later calls are those of a client."""
@@ -70,7 +93,7 @@ class ProjectNode(BlockingNode):
             return super().start_run(workflow, input, **options)
         start = recording.checked(workflow, input, options.get("id"), options.get("version"))
         recorded.starts.append(start)
-        return BlockingRun(self, Run(self.node, start.id, Any))
+        return BlockingRun(self, Run(self.node, start.id))
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
         if not self._serves and self.node.config.data is None:
@@ -79,7 +102,20 @@ class ProjectNode(BlockingNode):
                 'this process has not called `node.start()`, and RAFTORAL has no "data" folder through which it '
                 "could reach a server"
             )
+        if _in_async_activity():
+            work.close()
+            raise UsageError(
+                "an async activity must not block its loop: call the node through `sync_to_async`"
+            )
         return super()._wait(work)
+
+
+def _in_async_activity() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return attempt_context.get(None) is not None
 
 
 _STATE = frozenset(vars(BlockingNode()))

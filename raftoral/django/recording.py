@@ -45,8 +45,8 @@ def current() -> Recording | None:
 
 
 def checked(workflow: Any, input: Any, id: str | None, version: int | None = None) -> Start:
-    """Return a start with a copy of its input; raise what `start_run` would for a bad input or id."""
-    code = workflow if isinstance(workflow, Workflow) else _registered(workflow, version)
+    """Return a start as a test sees it; raise what `start_run` would for a bad input or id."""
+    code = workflow if isinstance(workflow, Workflow) else registered(workflow, version)
     name = workflow if code is None else code.name
     given = {} if input is None else input
     plain: Any = to_plain(given) if code is None else python_input(code, given)
@@ -61,7 +61,8 @@ def _run_id(given: object) -> str:
     return check_run_id(given)
 
 
-def _registered(name: object, version: int | None) -> Workflow[Any, Any] | None:
+def registered(name: object, version: int | None) -> Workflow[Any, Any] | None:
+    """Return the project's workflow of that name: the given version, or else the newest."""
     if not isinstance(name, str):
         raise UsageError(f"{name!r:.60} is neither a workflow nor the name of one")
     known = project.registry().workflows

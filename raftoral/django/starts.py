@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
@@ -35,11 +36,12 @@ def start_on_commit(
     if (recorded := recording.current()) is not None:
         _record(recorded, start, using)
         return start.id
+    given = deepcopy(input)
 
     def start_run() -> None:
         from raftoral.django.nodes import node
 
-        node.start_run(workflow, start.input, id=start.id)
+        node.start_run(workflow, given, id=start.id)
 
     transaction.on_commit(start_run, using)
     return start.id

@@ -34,7 +34,7 @@ def like_a_request(call: Callable[[], Any]) -> Callable[[], Any]:
     async def on_loop(work: Callable[[], Any] = call) -> Any:
         from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
-        async with ThreadSensitiveContext() as context:  # type: ignore[no-untyped-call]
+        async with ThreadSensitiveContext() as context:
             try:
                 return await work()
             finally:
