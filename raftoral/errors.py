@@ -419,6 +419,6 @@ def _kinds(root: type[RaftoralError]) -> dict[str, type[RaftoralError]]:
     """Return the library's errors by code; a subclass without a code of its own is its base."""
     found: dict[str, type[RaftoralError]] = {}
     for child in root.__subclasses__():
-        if child.__module__ == __name__:
+        if child.__module__.startswith("raftoral."):
             found |= _kinds(child)
     return found | {root.code: root}

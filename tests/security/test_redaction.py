@@ -17,6 +17,7 @@ from raftoral import (
     Flow,
     ReceiveSignal,
     Registry,
+    Update,
     WorkflowFailed,
     activity,
     errors,
@@ -25,6 +26,7 @@ from raftoral import (
 from raftoral.api.app import ENDPOINTS
 from raftoral.codec import pack, unpack
 from raftoral.machines.owners import NOBODY_YET
+from raftoral.raft.membership import ConfChangeError
 from raftoral.runtime import views
 from raftoral.runtime.marks import Mark, Public
 from raftoral.runtime.redaction import marks_of, redact, redact_error
@@ -141,6 +143,7 @@ def test_nodes_of_an_earlier_release_get_no_new_field() -> None:
 ERRORS = [
     *(kind("one: two") for kind in errors.plain_kinds().values()),
     *(kind("one: two").quoting(f"{SECRET}: x") for kind in errors.plain_kinds().values()),
+    ConfChangeError("defined elsewhere"),
     errors.NotLeader(),
     errors.NotLeader(3),
     errors.WorkflowFailed(ODD),
@@ -226,3 +229,32 @@ def test_a_reader_sees_names_and_states_whole() -> None:
         reader.terminate("p", reason=SECRET)
         with pytest.raises(errors.RunEnded, match=r"run p has ended: it is terminated$"):
             reader.pause("p")
+
+
+def refuse(amount: int) -> int:
+    """Reject every update."""
+    raise WorkflowFailed("HTTP: 409", "taken: twice", {"amount": Decimal("19.90")})
+
+
+@workflow("book", version=1)
+def book() -> Flow[int]:
+    """Wait for an update that is accepted."""
+    return (yield from Update("choose", int, refuse))
+
+
+def test_a_refused_update_reaches_a_client_with_its_fields() -> None:
+    """The name may have a colon, and details keep their types."""
+    anywhere = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"}
+    with (
+        BlockingNode(Registry(workflows=[book]), groups=1, **anywhere) as node,
+        Client(node.node.url, token=node.create_token("all")) as client,
+        Client(node.node.url, token=node.create_token("act")) as blind,
+    ):
+        node.start(book, id="b")
+        found = []
+        for caller in (node, client, blind):
+            with pytest.raises(errors.UpdateRefused) as refused:
+                caller.update("b", "choose", 1)
+            found.append((refused.value.name, refused.value.message, refused.value.details))
+    whole = ("HTTP: 409", "taken: twice", {"amount": Decimal("19.90")})
+    assert found == [whole, whole, ("HTTP: 409", "the reason needs the scope values", {})]
