@@ -24,6 +24,7 @@ from raftoral.cli.options import (
     refuse,
     tell,
 )
+from raftoral.replay.wording import fields_text
 
 if TYPE_CHECKING:
     from raftoral.client.clients import Client
@@ -126,7 +127,7 @@ def _print_end(view: RunView, as_json: bool, timeout: float | None) -> None:
     if view.ended and view.status != "completed":
         assert view.error is not None
         word = "failed" if view.status == "failed" else f"was {view.status}"
-        fail(f"run {view.id} {word}: {_error_line(view)}")
+        fail(f"run {view.id} {word}: {_error_line(view, fields_text(view.error.details))}")
     if not view.ended:
         fail(
             f"run {view.id} has not ended after {timeout:g} s: {_standing(view)}. "
@@ -134,12 +135,12 @@ def _print_end(view: RunView, as_json: bool, timeout: float | None) -> None:
         )
 
 
-def _error_line(view: RunView) -> str:
+def _error_line(view: RunView, fields: str = "") -> str:
     if view.error is None:
         return "no reason is known"
     where = f" at {view.error.where}" if view.error.where else ""
     message = f": {view.error.message}" if view.error.message else ""
-    return f"{view.error.name}{message}{where}"
+    return f"{view.error.name}{message}{fields and f' {fields}'}{where}"
 
 
 def _standing(view: RunView) -> str:
@@ -281,6 +282,12 @@ def show(
         lines.append(("error", _error_line(view)))
         if view.error.details:
             lines.append(("details", render.json_text(view.error.details)))
+        if view.error.traceback:
+            lines.append(("traceback", view.error.traceback))
+    traced = [each for each in view.attempts if each.traceback][:1]
+    lines += [
+        ("traceback", f"of the last attempt of {each.path}\n{each.traceback}") for each in traced
+    ]
     render.facts(lines)
 
 

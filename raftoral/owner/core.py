@@ -489,7 +489,8 @@ class RunOwner:
     ) -> bytes:
         """Return the event of an attempt that ended, also if its outcome only fits without the event."""
         try:
-            return encode(deciding.attempted(wait, outcome, self), floats=typed)
+            floats = typed or isinstance(outcome, BaseException)
+            return encode(deciding.attempted(wait, outcome, self), floats=floats)
         except (InvalidInput, LimitExceeded) as unfit:
             smaller = deciding.unstorable(wait, outcome, unfit)
             return encode(deciding.attempted(wait, smaller, self))

@@ -29,6 +29,7 @@ class Loader:
     """Finds what a definition needs in this application, and says what is missing."""
 
     def __init__(self, registry: Registry) -> None:
+        registry.warn_of_unresolved_types()
         self._registry = registry
         self.interceptors = registry.interceptors
 

@@ -41,7 +41,13 @@ class Run(Generic[R]):
             raise TimeoutError(f"run {self.id} has not ended within {timeout} s; it goes on")
         if view.error is not None:
             error = view.error
-            raise WorkflowFailed(error.name, error.message, error.details, where=error.where)
+            raise WorkflowFailed(
+                error.name,
+                error.message,
+                error.details,
+                where=error.where,
+                traceback=error.traceback,
+            )
         result: R = from_plain(view.result, self._kind)
         return result
 

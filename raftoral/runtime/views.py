@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, cast
 from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - read at run time
 
 if TYPE_CHECKING:
+    from raftoral.errors import WorkflowFailed
     from raftoral.values import Value
 else:
     # At run time the views are read from JSON and described as schemas, and a recursive alias of
@@ -39,12 +40,19 @@ class ErrorView:
     """A failure as data: the name, the message and the declared fields.
 
     ``where`` is the line of the activity that raised it, such as ``shop.py:41 in charge``, if it is known.
+    ``traceback`` has its causes and the application's frames.
     """
 
     name: Public[str]
     message: Secret[str] = ""
     details: Secret[dict[str, Value]] = field(default_factory=dict)
     where: Secret[str] = ""
+    traceback: Secret[str] = ""
+
+    @classmethod
+    def of(cls, error: WorkflowFailed) -> ErrorView:
+        """Return the view of a failure."""
+        return cls(error.name, error.message, error.details, error.where, error.traceback)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +61,8 @@ class AttemptView:
 
     ``attempt`` began ``running_ms`` ago, or begins in ``next_ms``; both are 0 while the run is paused or
     parked. ``error`` is the last failure of the step, ``heartbeat`` the last details of an attempt. Before
-    its first attempt a step may wait in a ``queue``. ``error_name`` is the name of the last failure alone.
+    its first attempt a step may wait in a ``queue``. ``error_name`` is the name of the last failure alone,
+    ``traceback`` has its causes and frames.
     """
 
     path: Public[str]
@@ -65,12 +74,13 @@ class AttemptView:
     heartbeat: Secret[Value] = None
     queue: Public[str] = ""
     error_name: Public[str] = ""
+    traceback: Secret[str] = ""
 
     def plain(self, *, newest: bool = False) -> dict[str, Any]:
         """Return the fields as a map; see `plain_run`."""
         plain = {each.name: getattr(self, each.name) for each in fields(self)}
         if not newest:
-            del plain["error_name"]
+            del plain["error_name"], plain["traceback"]
         if not self.queue:
             del plain["queue"]  # Nodes of older releases do not know it.
         return plain
@@ -190,6 +200,8 @@ def plain_run(view: RunView, *, newest: bool = False) -> Value:
     plain: dict[str, Any] = {each.name: getattr(view, each.name) for each in fields(view)}
     if view.error is not None:
         plain["error"] = {each.name: getattr(view.error, each.name) for each in fields(view.error)}
+        if not view.error.traceback:
+            del plain["error"]["traceback"]  # Nodes of older releases do not know it.
     plain["attempts"] = [each.plain(newest=newest) for each in view.attempts]
     del plain["unassigned"]  # It follows from the reason.
     for name in _LISTS:

@@ -64,7 +64,7 @@ def paid(error, looks=True):
     ("error", "result"),
     [
         (Declined(bank_code="51"), "51 2.0 true"),
-        (Declined(bank_code="51", wait="1.5", hint="x"), "51 3.0 false"),
+        (Declined(bank_code="51", wait=1.5, hint="x"), "51 3.0 false"),
         (WorkflowFailed("Declined", "", {"bank_code": "51", "wait": Decimal(2)}), "51 4 true"),
         (Stolen(bank_code="43"), "43 2.0 true"),
         (Frozen(), "frozen"),

@@ -122,8 +122,7 @@ class Encryption:
             result, plain, *cells = map(hidden, values)
             reason = str(problem)
         if sealed_in(failure):
-            failed = as_error(plain)
-            error = ErrorView(failed.name, failed.message, failed.details, failed.where)
+            error = ErrorView.of(as_error(plain))
         attributes = dict(zip(view.attributes, cells, strict=True))
         return replace(view, result=result, error=error, attributes=attributes, reason=reason)
 

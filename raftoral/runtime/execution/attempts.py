@@ -220,7 +220,7 @@ class Attempts:
         try:
             self._begin(attempt, parts)
         except Exception as error:
-            self._back.send((attempt, _failed(error)))
+            self._back.send((attempt, _failed(attempt, error)))
             self._leave(attempt)
         else:
             if effect.options.within is not None or effect.options.heartbeat is not None:
@@ -258,7 +258,7 @@ class Attempts:
             attempt.begun_at = self._loop.time()
 
         def done(ok: bool, value: Value) -> None:
-            error = as_error(value) if job.trace else None
+            error = as_error(cast("Failure", value)[:3]) if job.trace else None
             if error is not None:
                 error.add_note(job.trace)
             self._back.send((attempt, Outcome(ok, value, error)))
@@ -309,7 +309,7 @@ class Attempts:
                 return
             outcome = Outcome(True, pack_result(attempt.effect, result))
         except BaseException as error:
-            outcome = _failed(error)
+            outcome = _failed(attempt, error)
         self._back.send((attempt, outcome))
         self._leave(attempt)
 
@@ -361,7 +361,7 @@ class Attempts:
         except (KeyboardInterrupt, GeneratorExit):
             raise  # The application ends, and with it its loop.
         except BaseException as error:
-            outcome = _failed(error)
+            outcome = _failed(attempt, error)
         finally:
             self._back.send((attempt, outcome))
 
@@ -523,8 +523,8 @@ def _copied(
     return deepcopy((args, dict(kwargs)))
 
 
-def _failed(error: BaseException) -> Outcome:
-    failure: Any = raised(error)
+def _failed(attempt: Attempt, error: BaseException) -> Outcome:
+    failure: Any = raised(error, attempt.effect.call.errors)
     return Outcome(False, failure, error)
 
 
@@ -545,7 +545,9 @@ def report(attempt: Attempt, outcome: Outcome) -> None:
     context, effect = attempt.context, attempt.effect
     failure = as_error(outcome.value)
     policy = effect.options.policy
-    again = not context.pulse.cancelled and policy.repeats(failure.name, context.memory.tries)
+    again = not context.pulse.cancelled and policy.repeats(
+        failure.name, context.memory.tries, failure.classes
+    )
     log.log(
         logging.WARNING if again else logging.ERROR,
         "run %s, step %s: attempt %d of %s failed%s: %s",

@@ -135,7 +135,7 @@ class Worker:
         context = ActivityContext(
             RunId(run_id), generation, path, number, Epoch(epoch), last, key, pulse
         )
-        name, typed = result
+        name, errors, typed = result
         token = attempt_context.set(context)
         try:
             function = _find(*place)
@@ -151,8 +151,8 @@ class Worker:
             if isinstance(error, _Refused):
                 self._send(framed("refused", visible(str(error))[:1000]))
                 return
-            failure: Any = raised(error)
-            ok, data = False, pack(failure, bytes_max=EVENT_BYTES_MAX)
+            failure: Any = raised(error, dict(errors))
+            ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
             attempt_context.reset(token)
         self._send(framed("done", ok, data))

@@ -91,7 +91,7 @@ def request_of(
         "run",
         None if results is None else results.incarnation,
         [module, file or "", function.__qualname__],
-        [call.activity, typed],
+        [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
         pack(plain, floats=True, names=("args", "kwargs")),
         [context.run_id, context.generation, context.path, context.attempt, context.epoch],
         pack([context.last_heartbeat, context.idempotency_key], floats=True),

@@ -179,8 +179,8 @@ class History(SimpleNamespace):
 class ErrorDetails(SimpleNamespace):
     """An error: a code that never changes, and a message that says what to do.
 
-    An error of a workflow's own has a ``name``, and may have ``details``, the number of ``attempts`` and ``where`` it
-    was raised. ``quoted`` is the part of the message that comes from a run, ``explanation`` the rest.
+    An error of a workflow's own has a ``name``, and may have ``details``, the number of ``attempts``, ``where`` it
+    was raised and its ``traceback``. ``quoted`` is the part of the message that comes from a run, ``explanation`` the rest.
     """
 
     code: Public[str]
@@ -191,6 +191,7 @@ class ErrorDetails(SimpleNamespace):
     quoted: Secret[str] = ""
     attempts: Public[int] = 0
     where: Secret[str] = ""
+    traceback: Secret[str] = ""
 
 
 @_response

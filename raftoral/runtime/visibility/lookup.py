@@ -32,7 +32,7 @@ from raftoral.registry import catalog
 from raftoral.registry.definition import declared_errors
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, RunEnded, decode
-from raftoral.replay.wording import step_name
+from raftoral.replay.wording import error_line, step_name
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STANDING, STEPS, Topic
 from raftoral.runtime.views import (
@@ -244,8 +244,7 @@ class Lookup:
             if run.status == runs.COMPLETED:
                 result = last.value
             else:
-                failure = as_error(last.value)
-                error = ErrorView(failure.name, failure.message, failure.details, failure.where)
+                error = ErrorView.of(as_error(last.value))
         executor = self._executors[group]
         parent = parent_of(run.parent)
         cells = search.cells(self._routing.state(group), run)
@@ -351,7 +350,7 @@ class Lookup:
 
 def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> AttemptView:
     failure = None if wait.failure is None else as_error(wait.failure)
-    error, name = ("", "") if failure is None else (str(failure), failure.name)
+    error, name = ("", "") if failure is None else (error_line(failure), failure.name)
     _, before = wait.effect.options.outcome_of or ("", 0)
     return AttemptView(
         wait.path,
@@ -363,6 +362,7 @@ def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> Attem
         wait.last_heartbeat,
         queue,
         name[:ERROR_SHOWN],
+        traceback="" if failure is None else failure.traceback,
     )
 
 

@@ -250,7 +250,7 @@ def _activity(session: Session, which: str | None) -> ComputeWait:
 def _real(session: Session, which: str) -> Output:
     """Call the activity of an open step in this process, once you say `yes`. Its idempotency key is the fork's own."""
     wait = _activity(session, which)
-    if wait.effect.call.function is None:
+    if wait.effect.call.function is None or wait.effect.call.unbound:
         session.sources.activity(wait.effect.call.activity)
     session.unconfirmed = wait.path
     yield Line(
@@ -266,7 +266,7 @@ def _yes(session: Session, _: str) -> Output:
         raise UsageError("there is nothing to confirm")
     wait, run = _activity(session, path), session.run
     call = wait.effect.call
-    function = call.function or session.sources.activity(call.activity)
+    function = (None if call.unbound else call.function) or session.sources.activity(call.activity)
     fork = run.current.name if run.current.parent else run.next_name
     # Never the key of the real run, also not one that the step chooses itself.
     own_id = run.ids.setdefault(fork, f"{run.view.run_id}-fork-{secrets.token_hex(4)}")
@@ -289,7 +289,7 @@ def _yes(session: Session, _: str) -> Output:
             str(error) if isinstance(error, RaftoralError) else traceback.format_exc().rstrip(),
             "error",
         )
-        outcome = as_error(raised(error))
+        outcome = as_error(raised(error, call.errors))
     yield from _answered(session, path, outcome, f"real {path}")
 
 
