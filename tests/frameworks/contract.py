@@ -1,0 +1,240 @@
+"""What every kind of transactional activity guarantees. A test module imports this, and defines `backend`.
+
+A backend has `write`, a transactional function of an item, which inserts the item into the table `items` and then
+returns `behave(item)`; `query(sql)`; `purge(node, older_than)`; and `statements()`, a context that lists SQL.
+"""
+
+import threading
+from collections import defaultdict
+from contextlib import contextmanager
+
+import pytest
+
+from raftoral import (
+    BlockingNode,
+    Compute,
+    ContinueAsNew,
+    Flow,
+    Interceptor,
+    ReceiveSignal,
+    Registry,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    remember,
+    workflow,
+)
+from raftoral.security.keys import create_ring
+from raftoral.testing import run
+from tests.frameworks.postgres import until
+
+calls = defaultdict(int)
+behaviours = {}
+started = defaultdict(int)
+ended = defaultdict(int)
+
+
+def behave(item):
+    """Return what the test has planned for this item; by default the number of this call."""
+    calls[item] += 1
+    return behaviours.get(item, lambda: f"{item} {calls[item]}")()
+
+
+class Faults(Interceptor):
+    """Counts attempts, and loses the response of the first one of each run whose id starts with `lost`."""
+
+    @contextmanager
+    def activity(self, attempt):
+        """Surround the attempt."""
+        started[attempt.run] += 1
+        try:
+            yield
+        finally:
+            ended[attempt.run] += 1
+        if attempt.run.startswith("lost") and started[attempt.run] == 1:
+            raise ConnectionResetError("after the commit")
+
+
+@workflow("order", version=1)
+def order(item: str, attempts: int = 1, timeout: str = "60s") -> Flow[str]:
+    """Write one item."""
+    step = Compute("write", "write", item).retry(attempts, first="1ms", longest="10ms")
+    return (yield from step.timeout(timeout))
+
+
+@workflow("forever", version=1)
+def forever(item: str, turn: int) -> Flow[None]:
+    """Write an item in each of two generations, and stay."""
+    yield from Compute("write", "write", item)
+    if turn == 0:
+        yield from ContinueAsNew(item, 1)
+    yield from ReceiveSignal("end", str)
+
+
+def registry_of(backend):
+    """Return the workflows above, with the backend's activity."""
+    activities = [activity("write")(backend.write)]
+    return Registry(workflows=[order, forever], activities=activities, interceptors=[Faults()])
+
+
+def node_of(backend, **options):
+    """Return a new cluster of one node."""
+    return BlockingNode(registry_of(backend), listen="127.0.0.1:0", groups=1, **options)
+
+
+def rows(backend, item):
+    """Return how often an item was written."""
+    return backend.query(f"select count(*) from items where item = '{item}'")[0][0]
+
+
+@pytest.fixture(scope="module")
+def node(backend):
+    """Return a running node."""
+    with node_of(backend) as running:
+        yield running
+
+
+@pytest.fixture(autouse=True)
+def _fresh():
+    for each in (calls, behaviours, started, ended):
+        each.clear()
+
+
+def failure(node, item, **options):
+    """Return the error of a run that fails."""
+    with pytest.raises(WorkflowFailed) as raised:
+        node.run(order, item=item, id=item, **options)
+    return raised.value
+
+
+def test_a_repeated_attempt_returns_the_stored_result(backend, node):
+    """The activity is not called again, also when the whole run is retried."""
+    assert node.run(order, "a", 2, id="lost-a") == "a 1"
+    assert (started["lost-a"], calls["a"], rows(backend, "a")) == (2, 1, 1)
+    failure(node, "lost-b")
+    node.retry("lost-b")
+    assert node.wait("lost-b").result == "lost-b 1"
+    assert rows(backend, "lost-b") == 1
+
+
+def test_overlapping_attempts_write_once(backend, node):
+    """One attempt is still in its transaction when the next one starts."""
+
+    def slow():
+        number, attempt = calls["overlap"], current_attempt().attempt
+        if number == 1:
+            until(lambda: started["overlap"] > attempt)
+        return f"call {number}"
+
+    behaviours["overlap"] = slow
+    result = node.run(order, "overlap", 100, "200ms", id="overlap")
+    until(lambda: ended["overlap"] == started["overlap"])
+    assert started["overlap"] > 1
+    assert (result, rows(backend, "overlap")) == (f"call {calls['overlap']}", 1)
+
+
+def test_an_attempt_does_not_commit_after_its_step_has_failed(backend, node):
+    """The thread outlives the run."""
+    release = threading.Event()
+    behaviours["late"] = lambda: release.wait(60)
+    run = node.start(order, "late", 1, "200ms", id="late")
+    assert node.wait(run.id).error.name == "Timeout"
+    release.set()
+    until(lambda: ended["late"] == started["late"])
+    assert rows(backend, "late") == 0
+
+
+@pytest.mark.parametrize(
+    ("item", "behaviour", "name"),
+    [
+        ("raises", lambda: 1 / 0, "ZeroDivisionError"),
+        ("object", object, "BadResult"),
+        ("huge", lambda: "x" * 300_000, "BadResult"),
+        ("remembers", lambda: remember("part", int), "UsageError"),
+    ],
+)
+def test_a_failure_rolls_everything_back(backend, node, item, behaviour, name):
+    """Neither the item nor the key stays."""
+    behaviours[item] = behaviour
+    assert failure(node, item).name == name
+    assert rows(backend, item) == 0
+    assert not backend.query(f"select 1 from raftoral_results where run_id = '{item}'")
+
+
+def test_a_result_that_the_language_rejects_is_rolled_back(backend, node):
+    """The function declares no type; the `.rwf` file does."""
+    node.deploy(
+        "activity write(item: string) -> int timeout 60s idempotent\n"
+        'workflow typed version 1 () -> int {\n  compute n = write("typed")\n  return n\n}\n'
+    )
+    with pytest.raises(WorkflowFailed, match="BadResult"):
+        node.run("typed")
+    assert (calls["typed"], rows(backend, "typed")) == (1, 0)
+
+
+def test_a_run_id_that_is_used_again_writes_again(backend, node):
+    """In a cluster that has forgotten the id, in a restart of a failed run, and in each simulated world."""
+    assert node.run(order, "again", id="again") == "again 1"
+    with node_of(backend) as other:
+        assert other.run(order, "again", id="again") == "again 2"
+    failure(node, "lost-c")
+    assert (
+        node.start_run(order, ["lost-c"], id="lost-c", policy="retry_failed").result() == "lost-c 2"
+    )
+    real = {"write": backend.write}
+    assert [run(order, "world", mocks=real).result for _ in "ab"] == ["world 1", "world 2"]
+
+
+def test_the_result_of_an_encrypted_run_is_encrypted(backend, tmp_path):
+    """The next attempt can still read it."""
+    create_ring(tmp_path / "keys")
+    behaviours["sealed"] = lambda: "4111-1111"
+    with node_of(backend, encryption=tmp_path / "keys") as node:
+        assert node.run(order, "sealed", 2, id="lost-sealed") == "4111-1111"
+    ((stored,),) = backend.query("select result from raftoral_results where run_id = 'lost-sealed'")
+    assert b"4111" not in bytes(stored)
+    assert (calls["sealed"], rows(backend, "sealed")) == (1, 1)
+
+
+def test_a_missing_table_is_named(backend, node):
+    """The activity is not called."""
+    backend.query("alter table raftoral_results rename to elsewhere")
+    try:
+        error = failure(node, "no-table")
+    finally:
+        backend.query("alter table elsewhere rename to raftoral_results")
+    assert error.name == "UsageError"
+    assert (
+        "raftoral_results for the results of transactional activities does not exist"
+        in error.message
+    )
+    assert not calls
+
+
+def test_a_step_costs_two_more_statements(backend, node):
+    """Beside the activity's own insert."""
+    with backend.statements() as statements:
+        node.run(order, "counted")
+    words = [each.split()[0].upper() for each in statements]
+    assert [each for each in words if each not in ("BEGIN", "COMMIT")] == [
+        "INSERT",
+        "INSERT",
+        "UPDATE",
+    ]
+
+
+def test_a_purge_keeps_what_a_run_may_need(backend, node, monkeypatch):
+    """Rows of completed and unknown runs go, and those of generations that are over."""
+    monkeypatch.setattr("raftoral.transactions.PURGE_BATCH", 2)
+    backend.query("delete from raftoral_results")
+    node.run(order, "done")
+    failure(node, "lost-d")
+    node.start(forever, "turn", 0, id="forever")
+    until(lambda: rows(backend, "turn") == 2)
+    run(order, "unknown", mocks={"write": backend.write})
+    assert backend.purge(node, "1h") == 0
+    assert backend.purge(node, "0s") == 3
+    kept = backend.query("select run_id, generation from raftoral_results order by run_id")
+    assert [tuple(row) for row in kept] == [("forever", 1), ("lost-d", 0)]
+    node.retry("lost-d")
+    assert node.wait("lost-d").result == "lost-d 1"

@@ -1,0 +1,291 @@
+"""Tests that need `django.setup()`, which cannot be undone: `test_django.py` runs them in their own process."""
+
+import asyncio
+import json
+import os
+import sys
+import threading
+from contextlib import contextmanager
+
+import django
+import pytest
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, ManagementUtility, call_command
+from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
+from django.test import override_settings
+
+import raftoral.django as app
+from raftoral import (
+    BlockingNode,
+    InvalidInput,
+    Registry,
+    Unavailable,
+    UnknownDefinition,
+    UsageError,
+    activity,
+)
+from raftoral.api import roles, workers
+from raftoral.django import nodes, project, recording
+from raftoral.testing import run
+from tests.frameworks import contract
+from tests.frameworks.contract import *  # noqa: F403
+from tests.frameworks.contract import _fresh  # noqa: F401
+
+settings.configure(
+    INSTALLED_APPS=["raftoral.django"],
+    DATABASES={"default": json.loads(os.environ["DATABASE"])},
+)
+django.setup()
+call_command("migrate", verbosity=0)
+
+
+class Backend:
+    """See `contract`."""
+
+    def __init__(self, is_async):
+        def write(item):
+            self.query(f"insert into items values ('{item}')")
+            return contract.behave(item)
+
+        async def write_async(item):
+            await sync_to_async(self.query)(f"insert into items values ('{item}')")
+            return await asyncio.to_thread(contract.behave, item)
+
+        self.write = app.transactional(write_async if is_async else write)
+        self.query("drop table if exists items")
+        self.query("create table items (item text)")
+        self.query("delete from raftoral_results")
+
+    def query(self, sql):
+        """Execute a statement."""
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+            return cursor.fetchall() if cursor.description else None
+
+    def purge(self, node, older_than):
+        """Purge."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(nodes, "node", node)
+            return app.purge(older_than=older_than)
+
+    @contextmanager
+    def statements(self):
+        """List the statements of all threads."""
+        seen, execute = [], CursorWrapper._execute
+
+        def note(cursor, sql, *rest):
+            seen.append(sql)
+            return execute(cursor, sql, *rest)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(CursorWrapper, "_execute", note)
+            yield seen
+
+
+@pytest.fixture(scope="module", params=["sync", "async"])
+def backend(request):
+    """Return both kinds of function."""
+    return Backend(request.param == "async")
+
+
+def serving(write):
+    """Return a node with this function as its activity."""
+    registry = Registry(workflows=[contract.order], activities=[activity("write")(write)])
+    return BlockingNode(registry, listen="127.0.0.1:0", groups=1)
+
+
+def test_a_burst_stays_below_the_limit_of_connections():
+    """More runs at once than PostgreSQL has connections, each with one attempt."""
+    backend, release = Backend(is_async=False), threading.Event()
+    contract.behaviours["burst"] = lambda: release.wait(60)
+    with serving(backend.write) as node:
+        runs = [node.start(contract.order, "burst") for _ in range(120)]
+        most = 1 if connection.vendor == "sqlite" else 16
+        contract.until(lambda: contract.calls["burst"] >= most)
+        assert contract.calls["burst"] == most
+        release.set()
+        assert {node.wait(each.id).status for each in runs} == {"completed"}
+    assert contract.rows(backend, "burst") == 120
+
+
+@pytest.mark.parametrize("kind", ["plain", "failing", "async", "decorated"])
+def test_no_attempt_leaves_a_connection_open(kind):
+    """With the default `CONN_MAX_AGE`."""
+    opened = []
+
+    def note(connection, **_):
+        opened.append(connection)
+
+    def plain(_item):
+        connections["default"].ensure_connection()
+        assert kind != "failing"
+
+    async def coroutine(item):
+        await sync_to_async(plain)(item)
+
+    write = {"async": coroutine, "decorated": lambda item: coroutine(item)}.get(kind, plain)
+    connection_created.connect(note)
+    with serving(write) as node:
+        status = node.wait(node.start(contract.order, "x").id).status
+    assert status == ("failed" if kind == "failing" else "completed")
+    assert [each.connection for each in opened] == [None]
+
+
+def test_a_simulated_run_leaves_the_tests_transaction_alone():
+    """As in a `TestCase`. A nested function gets a savepoint, and a failing hook does not fail the step."""
+    backend = Backend(is_async=False)
+
+    @app.transactional
+    def write(item):
+        contract.behaviours["inner"] = lambda: 1 / 0
+        with pytest.raises(ZeroDivisionError):
+            backend.write("inner")
+        transaction.on_commit(lambda: 1 / 0)
+        return backend.write(item)
+
+    with transaction.atomic():
+        assert run(contract.order, "a", mocks={"write": write}).result == "a 1"
+        assert backend.query("select item from items") == [("a",)]
+        transaction.set_rollback(True)
+    assert run(contract.order, "b", mocks={"write": write}).result == "b 1"
+    assert backend.query("select item from items") == [("b",)]
+
+
+def test_the_migration_matches_the_model():
+    """`makemigrations` in a project must not write into the installed package."""
+    call_command("makemigrations", "raftoral", check=True, dry_run=True, verbosity=0)
+
+
+@pytest.fixture
+def project_node(tmp_path, monkeypatch):
+    """Return a fresh `raftoral.django.node`, for a project with the workflows of `contract`."""
+    registry = contract.registry_of(Backend(is_async=False))
+    monkeypatch.setattr(project, "registry", lambda: registry)
+    monkeypatch.setattr(workers, "SERVER_WAIT_S", 0.0)
+    monkeypatch.setattr(nodes, "node", nodes.ProjectNode())
+    monkeypatch.setattr(os, "environ", {**os.environ})
+    with override_settings(RAFTORAL={"DATA": tmp_path, "listen": "127.0.0.1:0", "groups": 1}):
+        yield nodes.node
+        nodes.node.stop()
+
+
+def test_the_node_is_a_client_until_it_is_started(project_node, capsys):
+    """Commands use the server of the project's data folder."""
+    with pytest.raises(Unavailable, match="no server is running"):
+        project_node.run(contract.order, "a")
+    project_node.start()
+    with pytest.raises(UsageError, match="already started"):
+        project_node.start()
+    client = nodes.ProjectNode()
+    assert client.run(contract.order, "a", id="a") == "a 1"
+    client.stop()
+    call_command("raftoral", "run", "order", "--input", '["b"]', "--wait")
+    call_command("raftoral_purge", "--older-than", "0s")
+    assert capsys.readouterr().out == '"b 1"\n2 results deleted\n'
+    with pytest.raises(CommandError) as raised:
+        call_command("raftoral", "show", "nothing")
+    assert raised.value.returncode == 3
+
+
+def test_a_new_worker_waits_for_the_old_node_to_hand_over(project_node, tmp_path, monkeypatch):
+    """The old one lacks the workflow."""
+    old = BlockingNode(data=tmp_path, listen="127.0.0.1:0", groups=1).start()
+    project_node.start()
+    refused, registered = threading.Event(), recording.registered
+    monkeypatch.setattr(recording, "registered", lambda *given: refused.set() or registered(*given))
+    stopping = threading.Thread(target=lambda: refused.wait(60) and old.stop())
+    stopping.start()
+    assert project_node.run(contract.order, "a") == "a 1"
+    stopping.join()
+    with pytest.raises(UnknownDefinition):
+        project_node.run("nothing")
+
+
+def test_a_run_starts_when_the_transaction_commits(project_node):
+    """With its input as it was, and never after a rollback."""
+    project_node.start()
+    with transaction.atomic():
+        given = ["kept"]
+        kept = app.start_on_commit(contract.order, given)
+        given[0] = "changed"
+        with pytest.raises(InvalidInput):
+            app.start_on_commit("order", [1, 2, 3, 4])
+        with pytest.raises(UsageError, match="a run id is a string"):
+            app.start_on_commit("order", ["a"], id=7)
+        with pytest.raises(ZeroDivisionError), transaction.atomic():
+            app.start_on_commit(contract.order, ["dropped"], id="dropped") and 1 / 0
+        assert not project_node.list()
+    assert project_node.wait(kept).result == "kept 1"
+    assert [each.id for each in project_node.list()] == [kept]
+
+
+def test_starts_are_recorded_without_a_node(project_node):
+    """Committed and pending starts count, and those that were rolled back do not."""
+    with transaction.atomic(), app.record_starts() as starts:
+        app.start_on_commit(contract.order, ["a"], id="pending")
+        with pytest.raises(ZeroDivisionError), transaction.atomic():
+            app.start_on_commit(contract.order, ["b"], id="dropped") and 1 / 0
+        assert project_node.start("other", n=1, id="direct").id == "direct"
+    assert starts == [
+        ("order", {"item": "a", "attempts": 1, "timeout": "60s"}, "pending"),
+        ("other", {"n": 1}, "direct"),
+    ]
+
+
+def test_an_asgi_server_starts_and_stops_the_node(project_node):
+    """By the lifespan protocol."""
+    sent = []
+
+    async def receive():
+        if sent:
+            assert await asyncio.to_thread(project_node.run, contract.order, "a") == "a 1"
+
+    async def send(message):
+        sent.append(message["type"])
+
+    asyncio.run(app.with_lifespan(None)({"type": "lifespan"}, receive, send))
+    assert sent == ["lifespan.startup.complete", "lifespan.shutdown.complete"]
+    with pytest.raises(Unavailable):
+        project_node.list()
+
+
+def test_a_mistake_in_the_setting_is_named():
+    """With the closest key."""
+    with (
+        override_settings(RAFTORAL={"date": "x"}),
+        pytest.raises(ImproperlyConfigured, match="'data'"),
+    ):
+        project.options()
+
+
+@pytest.mark.parametrize(
+    ("words", "child", "expected"),
+    [
+        ("migrate", False, (True, "migrate")),
+        ("createsuperuser", False, (True, "createsuperuser")),
+        ("", False, (True, "help")),
+        ("runserver", False, (True, "runserver")),
+        ("runserver", True, (False, "")),
+        ("runserver --noreload", False, (False, "")),
+        ("work", False, (False, "work")),
+    ],
+)
+def test_the_start_of_a_node_during_setup(monkeypatch, words, child, expected):
+    """It depends on the command; outside a command, or after the setup, the node is a server."""
+
+    def setup():
+        monkeypatch.setattr(apps, "ready", False)
+        sys.exit(roles.startup())
+
+    assert roles.startup() == roles.Startup()
+    monkeypatch.setenv("RUN_MAIN", "true" if child else "")
+    monkeypatch.setattr(django, "setup", setup)
+    with pytest.raises(SystemExit) as raised:
+        ManagementUtility(["manage.py", *words.split()]).execute()
+    assert tuple(raised.value.code[:2]) == expected
+    assert roles.startup() == roles.Startup()

@@ -1,0 +1,309 @@
+"""Follows docs/django.md, from `django-admin startproject` to gunicorn and PostgreSQL under faults."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import httpx
+import pytest
+
+from raftoral import Client
+from raftoral.transport import unix
+from tests.docs.check import ROOT, blocks_of
+from tests.frameworks.postgres import free_port, until
+
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(300)]
+
+BLOCKS = blocks_of(ROOT / "docs/django.md")
+FILES = [block for block in BLOCKS if block.title]
+FIRST_RUN, SCHEDULE, SERVE, RELEASE = (block.commands() for block in BLOCKS if not block.title)
+
+URLS = """
+from shop.views import place
+urlpatterns = [path("orders", place)]
+"""
+
+
+class Site:
+    """A new project with the app `shop`, and its processes."""
+
+    def __init__(self, folder):
+        self.folder, self.web, self._servers = folder, f"127.0.0.1:{free_port()}", []
+        self.env = {
+            **os.environ,
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(folder),
+            "XDG_RUNTIME_DIR": str(folder),
+            "RAFTORAL_LISTEN": f"127.0.0.1:{free_port()}",
+            "GUNICORN_CMD_ARGS": f"--bind {self.web}",
+        }
+        self.run("django-admin startproject mysite . && django-admin startapp shop")
+
+    def add(self, name, text):
+        """Append to a file."""
+        (self.folder / name).parent.mkdir(exist_ok=True)
+        with (self.folder / name).open("a") as file:
+            file.write(f"\n\n{text}")
+
+    def edit(self, name, old, new):
+        """Change a file."""
+        text = (self.folder / name).read_text()
+        assert old in text
+        (self.folder / name).write_text(text.replace(old, new))
+
+    def run(self, command, check=True):
+        """Run a command to its end, and return its output."""
+        done = subprocess.run(
+            command, shell=True, cwd=self.folder, env=self.env, capture_output=True, text=True
+        )
+        assert done.returncode == 0 or not check, f"{command}\n{done.stdout}{done.stderr}"
+        return (done.stdout + done.stderr).strip()
+
+    def serve(self, command):
+        """Start a server, and wait for its node."""
+        with (self.folder / "server.log").open("a") as log:
+            server = subprocess.Popen(
+                f"exec {command.rstrip(' &')}",
+                shell=True, cwd=self.folder, env=self.env, stdout=log, stderr=log, process_group=0,
+            )  # fmt: skip
+        self._servers.append(server)
+        until(lambda: server.poll() is not None or unix.is_served(self.socket))
+        assert server.poll() is None
+        return server
+
+    @property
+    def socket(self):
+        """The node's socket."""
+        return unix.socket_of(self.folder / "data")
+
+    def holder(self):
+        """Return the process that is the node."""
+        return (self.folder / "data/lock").read_text().partition("\n")[0]
+
+    def close(self):
+        """Kill the servers, and show their log to a test that failed."""
+        for server in self._servers:
+            with suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+            server.wait()
+
+
+@pytest.fixture
+def site(tmp_path):
+    """Return an empty project."""
+    made = Site(tmp_path)
+    yield made
+    made.close()
+
+
+HEAVY = """
+from django.contrib.auth.models import User
+
+@activity("shop.count", process=True)
+def count() -> int:
+    return User.objects.count()
+
+@workflow("census", version=1)
+def census() -> Flow[int]:
+    return (yield from Compute("users", count))
+"""
+
+
+def test_from_an_empty_project_to_a_first_run(site):
+    """In at most 15 lines. Then `runserver` reloads an edit, and other processes can import the models."""
+    settings, wsgi, workflows = FILES[:3]
+    lines = [*settings.text.splitlines(), *wsgi.text.splitlines(), *FIRST_RUN]
+    assert len(lines) <= 15
+    for block in (settings, wsgi, workflows):
+        site.add(block.title, block.text)
+    (migrate,), (serve,), (welcome, greeting) = FIRST_RUN
+    site.run(migrate)
+    assert not (site.folder / "data").exists()
+    server = site.serve(serve.replace(" &", f" {site.web}"))
+    assert site.run(welcome) == greeting
+    first = site.holder()
+    assert first != str(server.pid)
+
+    site.add(workflows.title, HEAVY)
+    site.edit(workflows.title, "Hello", "Goodbye")
+
+    def has_reloaded():
+        (site.folder / workflows.title).touch() if site.holder() == first else None
+        return site.holder() not in (first, "") and unix.is_served(site.socket)
+
+    until(has_reloaded)
+    with Client(f"unix:{site.socket}") as client:
+        assert client.run("welcome", "Ann") == "Goodbye, Ann!"
+        assert client.run("census", id="census") == 0
+        assert "cannot be loaded" not in repr(client.stops("census"))
+
+
+def test_a_dedicated_worker(site):
+    """Other processes are its clients, and a second worker stands by."""
+    for block in (FILES[0], FILES[2]):
+        site.add(block.title, block.text)
+    code = "from raftoral.django import node; print(node.run('welcome', 'Bo'))"
+    first = site.serve("python manage.py raftoral start --groups 1")
+    assert site.run(f'python manage.py shell -v 0 -c "{code}"') == "Hello, Bo!"
+    second = site.serve("python manage.py raftoral start")
+    until(lambda: (site.folder / "server.log").read_text().count("serves peers") == 2)
+    first.terminate()
+    assert first.wait() == 0
+    until(lambda: site.holder() == str(second.pid))
+    assert "welcome" in site.run("python manage.py raftoral deploy")
+
+
+KILLER = """
+import os, signal
+from contextlib import contextmanager, suppress
+from raftoral import Interceptor, Registry
+
+class Killer(Interceptor):
+    @contextmanager
+    def activity(self, attempt):
+        yield
+        if attempt.activity == "shop.pay":
+            with suppress(FileNotFoundError):
+                os.remove("kill")
+                os.kill(os.getpid(), signal.SIGKILL)
+
+killer = Registry(interceptors=[Killer()])
+"""
+"""When the file `kill` appears, the node dies after the next SQL commit, before that step's commit."""
+
+PARCEL = """
+class Parcel(models.Model):
+    order = models.ForeignKey(Order, on_delete=models.CASCADE)
+"""
+
+VERSION_2 = """
+from shop.models import Parcel
+
+@activity("shop.ship")
+@transactional
+def ship(order: int) -> int:
+    return Parcel.objects.create(order_id=order).pk
+
+@workflow("checkout", version=2)
+def checkout_2(order: int) -> Flow[int]:
+    payment = yield from Compute("payment", pay, order).retry(20)
+    yield from Compute("parcel", ship, order).retry(20)
+    return payment
+"""
+
+
+class Shop:
+    """The whole guide under gunicorn, with customers."""
+
+    def __init__(self, site, postgres, extra=""):
+        self.site, self.placed = site, 0
+        name = postgres.new_database()
+        self.query = lambda sql: postgres.query(name, sql)
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": name, "USER": "test"}
+        database |= {"HOST": "127.0.0.1", "PORT": postgres.port}
+        site.add(
+            "mysite/settings.py",
+            f"DATABASES = {{'default': {database}}}\nDEBUG, ALLOWED_HOSTS, MIDDLEWARE = False, ['*'], []\n"
+            "INSTALLED_APPS = []",
+        )
+        site.edit("mysite/urls.py", "admin.site.urls", "([], '', '')")
+        site.add("mysite/urls.py", URLS)
+        for block in FILES:
+            site.add(block.title, block.text)
+        site.add("shop/workflows.py", KILLER + extra)
+        site.run("python manage.py makemigrations shop && python manage.py migrate")
+        site.serve(SERVE[0][0])
+        self.node = Client(f"unix:{site.socket}", patience=60)
+        until(lambda: "sweep" in site.run(SCHEDULE[0][0], check=False) and self.node.schedules())
+
+    def place(self, count, meanwhile):
+        """Place orders from four threads, and call `meanwhile` once a tenth of them is in."""
+
+        def order(reference):
+            def is_accepted():
+                with suppress(httpx.TransportError):
+                    return http.post("/orders", data={"reference": reference}).is_success
+
+            until(is_accepted)
+
+        references = range(self.placed, self.placed + count)
+        self.placed += count
+        address = f"http://{self.site.web}"
+        with (
+            httpx.Client(base_url=address, timeout=60, trust_env=False) as http,
+            ThreadPoolExecutor(4) as pool,
+        ):
+            orders = [pool.submit(order, each) for each in references]
+            orders[count // 10].result()
+            meanwhile()
+            for each in orders:
+                each.result()
+
+    def kill(self):
+        """Have the node killed between the two commits of the next payment."""
+        (self.site.folder / "kill").touch()
+
+    def verdict(self):
+        """Repeat lost starts as the schedule does, wait for every run, and return the totals."""
+        until(lambda: not (self.site.folder / "kill").exists())
+        self.node.run("sweep")
+        orders = [pk for (pk,) in self.query("select id from shop_order")]
+        self.runs = {pk: self.node.wait(f"order-{pk}", 120) for pk in orders}
+        self.node.close()
+        self.payments = self.query("select order_id, id from shop_payment")
+        failed = sum(run.status != "completed" for run in self.runs.values())
+        return f"{len(orders)} orders, {len(self.payments)} rows, {failed} failed"
+
+
+def test_500_orders_are_paid_once_whatever_happens(site, postgres):
+    """A reload, a deploy with a migration and a new activity, a restart of the database, and kills."""
+    shop = Shop(site, postgres)
+    assert re.search(r"Ran 2 tests.*OK", site.run("python manage.py test shop"), re.S)
+    (migrate,), (reload,) = RELEASE
+
+    def replace_workers():
+        old = site.holder()
+        site.run(reload)
+        until(lambda: site.holder() not in (old, ""))
+
+    def restart_database():
+        postgres.stop()
+        postgres.start()
+
+    def migrate_schema():
+        site.add("shop/models.py", PARCEL)
+        site.add("shop/workflows.py", VERSION_2)
+        site.edit("shop/views.py", "import checkout", "import checkout_2 as checkout")
+        site.run(f"python manage.py makemigrations shop && {migrate}")
+
+    shop.place(60, shop.kill)
+    shop.place(80, replace_workers)
+    shop.place(60, shop.kill)
+    shop.place(80, migrate_schema)
+    shop.place(80, replace_workers)
+    shop.place(80, restart_database)
+    shop.place(60, shop.kill)
+    verdict = shop.verdict()
+    print(verdict)
+    assert verdict == "500 orders, 500 rows, 0 failed"
+    assert sorted(shop.payments) == sorted((pk, run.result) for pk, run in shop.runs.items())
+    shipped = sorted((pk,) for pk, run in shop.runs.items() if run.version == 2)
+    assert shipped
+    assert sorted(shop.query("select order_id from shop_parcel")) == shipped
+    assert (site.folder / "server.log").read_text().count("SIGKILL") == 3
+
+
+def test_without_the_key_a_kill_pays_twice(site, postgres):
+    """The control of the test above: each attempt gets a random key."""
+    no_key = (
+        "from raftoral import transactions\ntransactions.key_of = lambda *_: os.urandom(16).hex()"
+    )
+    shop = Shop(site, postgres, no_key)
+    shop.place(40, shop.kill)
+    print(shop.verdict())
+    assert len(shop.payments) > len(shop.runs) == 40
