@@ -183,6 +183,17 @@ def test_the_old_words_are_still_free_as_names(top, line, tmp_path) -> None:
     assert compiled(formatted(text, tmp_path)) == (compiled(text)[0], []) == compiled(text)
 
 
+@pytest.mark.parametrize(
+    "line", ["let w = v  log text(w ?? 1)", 'match v { case none { log "a" } case _ { log "b" } }']
+)
+def test_a_tested_variable_may_still_be_treated_as_optional(line) -> None:
+    """The first release did not remember the test. For a `let` it did, and that is still an error."""
+    text = PROGRAM.format(top="", line=f"var v: int? = o  if v is not none {{ {line} }}")
+    (warning,) = compiled(text)[1]
+    assert "never none" in warning.message
+    assert compile_source(Source("w.rwf", text.replace("var v", "let v"))).has_errors
+
+
 # ------------------------------------------------------------------ commands
 @pytest.mark.parametrize(
     ("old", "new"),

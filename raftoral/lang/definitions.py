@@ -133,6 +133,8 @@ class Known:
     homes: dict[str, str] = field(default_factory=dict)
     copied: int = 0
     """How much of constants was copied to where it is used; see `check.constants`."""
+    narrows_variables: bool = True
+    """Whether a test for none is remembered for a `var` and a checkpoint; see `raftoral.lang.deprecated`."""
 
 
 @node

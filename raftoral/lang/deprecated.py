@@ -2,6 +2,9 @@
 
 It compiles to the same meaning hash as in that release. Each use gets a warning, with a fix that `fmt` applies.
 The grammar knows neither word, so programs can use both as names.
+
+That release also forgot a test for none on a `var`, so its programs may handle none where it cannot be. A text
+with only such errors is checked by the rule of that release, and the errors become warnings.
 """
 
 from __future__ import annotations
@@ -12,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.lang import ast
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.diagnostics import Diagnostic, replacing
+from raftoral.lang.node import changed
 from raftoral.lang.source import QUIET, Source, Span, quiet_text
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 _CODE: Final = "RWF0507"
 
@@ -72,6 +76,15 @@ def warnings(file: ast.File, source: Source) -> Iterator[Diagnostic]:
                 yield _contains(one, parent, source.text)
             case _:
                 pass
+
+
+def needless_tests(found: Iterable[Diagnostic]) -> list[Diagnostic]:
+    """Return the errors as warnings, if one of them is about handling a none that cannot be."""
+    errors = [one for one in found if one.severity == "error"]
+    if not any("never none" in f"{one.message} {one.label}" for one in errors):
+        return []
+    note = "handling none again after a variable was tested for it is deprecated"
+    return [changed(one, code=_CODE, severity="warning", notes=(note,), fixes=()) for one in errors]
 
 
 def _contains(call: ast.Call, parent: object, text: str) -> Diagnostic:

@@ -90,8 +90,18 @@ def read(source: Source, load: Callable[[str], Source | None] | None = None) -> 
 
 def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read:
     """Return `read` without the search for causes: a text that does not parse may have no report."""
+    found = _checked(source, Program(load or _nothing))
+    if warnings := deprecated.needless_tests(found.diagnostics.all()):
+        earlier = _checked(source, Program(load or _nothing, narrows_variables=False))
+        if not earlier.diagnostics.has_errors:
+            for one in warnings:
+                earlier.diagnostics.add(one)
+            return earlier
+    return found
+
+
+def _checked(source: Source, program: Program) -> Read:
     diagnostics = Diagnostics()
-    program = Program(load or _nothing)
     file = None
     with suppress(Enough):
         file = parse(source, diagnostics, explain=False)

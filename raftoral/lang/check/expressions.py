@@ -217,6 +217,8 @@ class Expressions:
         variable = self.scope.find(node.name)
         if variable is None:
             return None
+        if variable.role in ("var", "checkpoint") and not self.definitions.known.narrows_variables:
+            return None
         return ".".join((str(variable.slot), *reversed(names)))
 
     # -------------------------------------------------------------- one method a kind

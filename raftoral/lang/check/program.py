@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 class Program:
     """A file and its imports. ``load`` gives a source by its path from the first file's folder."""
 
-    def __init__(self, load: Callable[[str], Source | None]) -> None:
+    def __init__(
+        self, load: Callable[[str], Source | None], *, narrows_variables: bool = True
+    ) -> None:
         self.units: tuple[Unit, ...] = ()
         self.trials: tuple[Trial, ...] = ()
         self.sources: dict[str, Source] = {}
@@ -47,7 +49,7 @@ class Program:
         """What the checker knows of each of `units`."""
         self.functions: Functions = {}
         self._load = load
-        self._known = Known()
+        self._known = Known(narrows_variables=narrows_variables)
         self._files: dict[str, Definitions | None] = {}
         self._bytes = 0
 
