@@ -1,17 +1,41 @@
-"""Data folders as a release leaves them on a disk: one archive each, never written again."""
+"""What a release leaves on a disk: a data folder, exports and a backup, never written again.
+
+This module also runs on earlier releases (`record`), so it uses only what all of them have.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import json
 import tarfile
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
-from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, Saga, activity, workflow
+from raftoral import (
+    CallWorkflow,
+    Checkpoint,
+    Compute,
+    Flow,
+    Node,
+    ReceiveSignal,
+    Registry,
+    Saga,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
+from raftoral.convert import to_json
 from tests.bench.processes import free_port
 
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 FOLDER: Final = Path(__file__).parent
+
+CHILD: Final = "parent/0/kid"
+EXPORTED: Final = ("over", "failed", "parent", "review", "terminated")
 
 APPROVAL: Final = """
 workflow golden.approval version 1 (order: string) -> string {
@@ -21,6 +45,20 @@ workflow golden.approval version 1 (order: string) -> string {
   status = "approved"
   return "{order} by {approval.by}"
 }
+"""
+
+REVIEW: Final = """
+workflow golden.review version 1 (price: money<EUR>) -> string {
+  signal early(text: string)
+  query token -> string = handed
+  callback verdict: string timeout 3650d
+  checkpoint handed = verdict.token
+  await verdict as word
+  await early as mail
+  return "{price} {word} {mail.text}"
+}
+
+workflow golden.sleeper version 1 () { sleep 3650d }
 """
 
 
@@ -48,7 +86,16 @@ def order(order: str) -> Flow[str]:
     return (yield from Saga(body()))
 
 
-registry = Registry(workflows=[order], activities=[pay, refund])
+@workflow("golden.parent", version=1, search=("stage",))
+def parent(name: str) -> Flow[str]:
+    """Wait for a child, or fail."""
+    yield from Checkpoint("stage", f"asked for {name}")
+    if name == "nothing":
+        raise WorkflowFailed("SoldOut", "none left", {"left": 0})
+    return (yield from CallWorkflow("kid", order, name))
+
+
+registry = Registry(workflows=[order, parent], activities=[pay, refund])
 
 
 def node(data: Path) -> Node:
@@ -56,21 +103,46 @@ def node(data: Path) -> Node:
     return Node(registry, data=data, listen=f"127.0.0.1:{free_port()}")
 
 
-async def lived_in(data: Path) -> None:
-    """Have a node leave runs that are over and runs that wait, and a schedule."""
-    async with node(data) as first:
-        await first.deploy(APPROVAL)
-        for run_id in ("over", "waits"):
-            await first.start_run(order, [run_id], id=run_id)
-        await first.signal("over", "shipped", "today")
-        await first.wait("over")
-        await first.start_run("golden.approval", ["a-1"], id="approval")
-        late = datetime(2099, 1, 1, tzinfo=UTC)
-        await first.put_schedule("nightly", order, ["n"], when="0 3 * * *", start=late)
-        for run_id in ("waits", "approval"):
-            async for steps in first.follow(run_id):
-                if steps.position + len(steps.events) >= 2:
-                    break
+async def lived_in(first: Node) -> None:
+    """Leave runs that have ended in each way and runs that wait for each thing, and a schedule."""
+    await first.deploy(APPROVAL)
+    await first.deploy(REVIEW)
+    for run_id in ("over", "waits"):
+        await first.start_run(order, [run_id], id=run_id)
+    await first.signal("over", "shipped", "today")
+    await first.start_run("golden.approval", ["a-1"], id="approval")
+    await first.start_run(parent, ["nothing"], id="failed")
+    await first.start_run(parent, ["Zoë"], id="parent")
+    await first.start_run("golden.review", ["9.90EUR"], id="review")
+    await first.signal("review", "early", {"text": "in the mailbox"})
+    for run_id in ("paused", "terminated"):
+        await first.start_run("golden.sleeper", id=run_id)
+    late = datetime(2099, 1, 1, tzinfo=UTC)
+    await first.put_schedule("nightly", order, ["n"], when="0 3 * * *", start=late)
+    wanted = {"waits": 2, "approval": 2, "parent": 3, "review": 3, "paused": 2, CHILD: 2}
+    async with asyncio.timeout(60):
+        while True:
+            events = {run.id: run.events for run in await first.list()}
+            if all(events.get(run_id, 0) >= count for run_id, count in wanted.items()):
+                break
+            await asyncio.sleep(0.05)
+    await first.pause("paused", reason="audit")
+    await first.terminate("terminated", reason="obsolete")
+    for run_id in ("over", "failed"):
+        await first.wait(run_id)
+
+
+async def shown(node: Node) -> dict[str, Any]:
+    """Return all that a node shows of its data, as JSON."""
+    runs = {run.id: await node.show(run.id) for run in await node.list()}
+    histories = {run_id: await node.history(run_id) for run_id in runs}
+    found = {
+        "runs": runs,
+        "histories": histories,
+        "schedules": {each.id: each for each in await node.schedules()},
+        "definitions": {f"{each.name}@{each.version}": each for each in await node.definitions()},
+    }
+    return json.loads(to_json(found))
 
 
 def packed(data: Path, file: Path) -> None:
@@ -86,9 +158,16 @@ def unpacked(file: Path, to: Path) -> Path:
     return to / "data"
 
 
-async def make(file: Path) -> None:
-    """Write the archive of a folder as this release leaves it."""
+async def make(to: Path, write_rhx: Callable[[Any], bytes]) -> dict[str, Any]:
+    """Write the data folder, exports and backup of this release into a folder; return what is `shown` of them."""
     with TemporaryDirectory() as folder:
         data = Path(folder) / "data"
-        await lived_in(data)
-        packed(data, file)
+        async with node(data) as first:
+            await lived_in(first)
+            for run_id in EXPORTED:
+                (to / f"{run_id}.rhx").write_bytes(write_rhx(await first.history(run_id)))
+            if hasattr(first, "backup"):
+                (to / "cluster.backup").write_bytes(b"".join([p async for p in first.backup()]))
+            found = await shown(first)
+        packed(data, to / "data.tar.xz")
+    return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import sys
@@ -11,6 +12,9 @@ from tempfile import TemporaryDirectory
 
 import raftoral
 from tests.golden import surface
+
+RHX = ("raftoral.runtime.history.rhx", "raftoral.runtime.services.rhx", "raftoral.runtime.rhx")
+"""Where the releases have `write_rhx`."""
 
 
 def record(to: Path, scratch: Path) -> None:
@@ -24,6 +28,8 @@ def record(to: Path, scratch: Path) -> None:
         "openapi": openapi,
         "metrics": metrics,
         "meanings": surface.meanings(Path("workflows")),
+        "layouts": surface.layouts(),
+        "shown": _stored(to),
     }
     for name, content in described.items():
         (to / f"{name}.json").write_text(_lines(content) + "\n")
@@ -32,6 +38,15 @@ def record(to: Path, scratch: Path) -> None:
             archive.add(Path("workflows", name))
     if (proto := Path("docs/raftoral.proto")).exists():
         shutil.copy(proto, to)
+
+
+def _stored(to: Path):
+    if not hasattr(raftoral, "ReceiveSignal"):
+        raftoral.ReceiveSignal, raftoral.CallWorkflow = raftoral.Receive, raftoral.Call
+    from tests.golden import folders
+
+    write_rhx = next(filter(None, (surface.found(f"{module}:write_rhx") for module in RHX)))
+    return asyncio.run(folders.make(to, write_rhx))
 
 
 def _lines(content, depth=3):

@@ -61,11 +61,11 @@ def python_names():
     """Return a description of each public name."""
     names = [*NAMES, *RETURNED]
     for package in PACKAGES:
-        names += [f"{package}:{name}" for name in getattr(_found(package), "__all__", ())]
+        names += [f"{package}:{name}" for name in getattr(found(package), "__all__", ())]
     names += [f"{VIEWS}:{name}" for name in vars(import_module(VIEWS)) if name.endswith("View")]
     described = {}
     for name in sorted({*names}):
-        if (thing := _found(name)) is None:
+        if (thing := found(name)) is None:
             continue
         is_returned = name in RETURNED or name.startswith(VIEWS)
         described[name] = {"parameters": None if is_returned else _parameters(thing)}
@@ -77,7 +77,8 @@ def python_names():
     return described
 
 
-def _found(name):
+def found(name):
+    """Return what ``module:name`` is in the installed release, or None."""
     try:
         return pkgutil.resolve_name(name)
     except (ImportError, AttributeError):
@@ -132,7 +133,7 @@ def python_losses(recorded):
     """Yield what is gone of `python_names`, and each signature that refuses a call that it took."""
     for name, old in recorded.items():
         label = name.replace(":", ".")
-        if (thing := _found(name)) is None:
+        if (thing := found(name)) is None:
             yield f"{label} is gone"
             continue
         yield from _refusals(label, old["parameters"], _parameters(thing))
@@ -328,24 +329,47 @@ def openapi_losses(recorded, now):
 def proto_facts(text):
     """Return the package, the methods, and the fields with their types and numbers, as a set of lines."""
     facts, inside = set(), []
-    for found in re.finditer(r"([^;{}]*)([;{}])", re.sub(r"//.*|\.raftoral\.v1\.", "", text)):
-        words = " ".join(found[1].split())
-        if found[2] == "}":
+    for each in re.finditer(r"([^;{}]*)([;{}])", re.sub(r"//.*|\.raftoral\.v1\.", "", text)):
+        words = " ".join(each[1].split())
+        if each[2] == "}":
             inside.pop()
         else:
             facts.add(": ".join([*inside, words]))
-            inside += [words] * (found[2] == "{")
+            inside += [words] * (each[2] == "{")
     return facts
+
+
+# ------------------------------------------------------------------ stored records
+RECORDS = """
+    machines.access:Token machines.again:Known machines.callbacks:Open machines.callbacks:Token
+    machines.children:Child machines.children:Parent machines.counting:Cause machines.management:Node
+    machines.outbox:Begin machines.outbox:Say machines.queues:Queue machines.queues:Session
+    machines.queues:_Ticket machines.removed:Removed machines.runs:Run machines.schedules:Schedule
+    machines.schedules:Spec registry.catalog:Standing registry.definition:Definition
+    registry.definition:Interface storage.backup:Head storage.backup:Place storage.base:Identity
+    runtime.views:HistoryView
+"""
+"""Classes whose fields are stored by position, like those of commands and events."""
+
+
+def layouts():
+    """Return the fields of each stored record in their order; nothing for the unnumbered format, which is migrated."""
+    if found("raftoral.formats:NEWEST") is None:
+        return {}
+    kinds = {name: found(f"raftoral.{name}") for name in RECORDS.split()}
+    kinds |= {f"command {kind.tag}": kind for kind in found("raftoral.machines.commands:ALL")}
+    kinds |= {f"event {tag}": kind for kind, tag in found("raftoral.replay.history:_TAGS").items()}
+    return {name: [*kind.__match_args__] for name, kind in kinds.items() if kind is not None}
 
 
 # ------------------------------------------------------------------ the language
 def meanings(folder):
     """Return the meaning hash of each workflow in the `.rwf` files below a folder; of a file with an error, that."""
-    found = {}
+    hashes = {}
     for path in sorted(folder.rglob("*.rwf")):
         name = path.relative_to(folder).as_posix()
         made = compile_source(Source.from_bytes(name, path.read_bytes()), beside(path))
         errors = [each.message for each in made.diagnostics if each.severity == "error"]
         units = (f"{unit.name}@{unit.version} {unit.meaning_hash}" for unit in made.units)
-        found[name] = [*chain(errors, units)]
-    return found
+        hashes[name] = [*chain(errors, units)]
+    return hashes

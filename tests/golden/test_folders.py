@@ -1,50 +1,115 @@
-"""The data folder of every release opens in each later one, with all that was in it.
-
-`make golden` writes the folder of this release if there is none of its version. It never touches one
-that is there.
-"""
+"""What every release has stored opens in each later one, with all that was in it."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+import json
+from base64 import b64decode
 
 import pytest
 
-from raftoral import __version__
+from raftoral.cli import main
+from raftoral.codec import unpack
+from raftoral.convert import to_json
+from raftoral.testing import replay
+from raftoral.testing.histories import load
 from tests.golden import folders
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from tests.golden.releases import RELEASES, read
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-FILES = sorted(folders.FOLDER.glob("*.tar.xz"))
+NOT_STORED = {"node", "owner", "epoch", "owners", "why"}
+"""Fields that say which node responds or executes a run now, and a text that is written for each request."""
 
 
-def test_this_release_has_its_folder(golden: bool) -> None:
-    """A folder of this version is stored with `make golden`, once; what is in development has none yet."""
-    if ".dev" in __version__:
-        pytest.skip(f"{__version__} is no release yet, so what it writes may still change")
-    file = folders.FOLDER / f"data-{__version__}.tar.xz"
-    if golden and not file.exists():
-        asyncio.run(folders.make(file))
-    assert file.exists(), "make golden"
+def differences(recorded, now, where=""):
+    """Yield where something that was recorded is missing or has changed; more may be there."""
+    if isinstance(recorded, dict) and isinstance(now, dict):
+        for key in sorted(recorded.keys() - NOT_STORED):
+            yield from differences(recorded[key], now.get(key, "<missing>"), f"{where}.{key}")
+    elif isinstance(recorded, list) and isinstance(now, list) and len(recorded) == len(now):
+        for number, pair in enumerate(zip(recorded, now, strict=True)):
+            yield from differences(*pair, f"{where}[{number}]")
+    elif recorded != now:
+        yield f"{where} was {recorded!r:.150}, is {now!r:.150}"
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
-def test_a_stored_folder_opens_and_its_runs_go_on(file: Path, tmp_path: Path) -> None:
-    """What was over is over, what waited goes on, and definitions and schedules are there."""
+def check_same(release, recorded, now) -> None:
+    """Fail with a line for each of the `differences`.
+
+    The migration of the unnumbered format gives events other tags and may append fields. All other events keep their bytes.
+    """
+    if not read(release, "layouts.json"):
+        for run_id, history in recorded["histories"].items():
+            migrated = now["histories"][run_id]
+            del history["sha256"]
+            old, new = ([unpack(b64decode(e)) for e in h["events"]] for h in (history, migrated))
+            history["events"] = [fields[1:] for fields in old]
+            migrated["events"] = [n[1 : len(o)] for o, n in zip(old, new, strict=True)]
+    assert not (lost := "\n".join(differences(recorded, now))), lost
+
+
+async def resume_orders(node) -> None:
+    """What had ended has its result, and what waited for a signal continues."""
+    over = await node.show("over")
+    assert over.result == "receipt of over, today"
+    assert len((await node.history("over")).times) == over.events
+    await node.signal("waits", "shipped", "tomorrow")
+    await node.signal("approval", "approve", {"by": "ada"})
+    assert (await node.wait("waits", 30)).result == "receipt of waits, tomorrow"
+    assert (await node.wait("approval", 30)).result == "a-1 by ada"
+    assert [each.id for each in await node.schedules()] == ["nightly"]
+
+
+async def open_whole(release, data) -> None:
+    """A node shows what the release showed, takes the same code again, and finishes every live run."""
+    async with folders.node(data) as node:
+        check_same(release, read(release, "shown.json"), await folders.shown(node))
+        for text in (folders.APPROVAL, folders.REVIEW):
+            assert not any(each.new for each in await node.deploy(text))
+        await resume_orders(node)
+        await node.signal(folders.CHILD, "shipped", "by air")
+        assert (await node.wait("parent", 30)).result == "receipt of Zoë, by air"
+        await node.complete_callback(await node.query("review", "token"), "fine")
+        assert (await node.wait("review", 30)).result == "9.90EUR fine in the mailbox"
+        found = await node.list(attributes={"stage": "asked for nothing"})
+        assert [run.id for run in found] == ["failed"]
+        assert await node.run(folders.order, "over", id="over") == "receipt of over, today"
+
+
+@pytest.mark.parametrize("file", sorted(folders.FOLDER.glob("*.tar.xz")), ids=lambda f: f.name)
+def test_a_stored_folder_opens_and_its_runs_go_on(file, tmp_path) -> None:
+    """These folders have formats 1 and 2, and only the orders."""
 
     async def story() -> None:
         async with folders.node(folders.unpacked(file, tmp_path)) as node:
-            over = await node.show("over")
-            assert over.result == "receipt of over, today"
-            assert len((await node.history("over")).times) == over.events
-            await node.signal("waits", "shipped", "tomorrow")
-            await node.signal("approval", "approve", {"by": "ada"})
-            assert (await node.wait("waits", 10)).result == "receipt of waits, tomorrow"
-            assert (await node.wait("approval", 10)).result == "a-1 by ada"
-            assert [each.id for each in await node.schedules()] == ["nightly"]
+            await resume_orders(node)
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+def test_the_data_folder_of_a_release_opens_whole(release, tmp_path) -> None:
+    """Also where that takes a migration."""
+    asyncio.run(open_whole(release, folders.unpacked(release / "data.tar.xz", tmp_path)))
+
+
+@pytest.mark.parametrize(
+    "release", [r for r in RELEASES if (r / "cluster.backup").exists()], ids=lambda r: r.name
+)
+def test_the_backup_of_a_release_is_restored_whole(release, tmp_path) -> None:
+    """It has what the data folder has."""
+    data = tmp_path / "data"
+    assert main(["restore", str(release / "cluster.backup"), "--data", str(data)]) == 0
+    asyncio.run(open_whole(release, data))
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+def test_the_exports_of_a_release_open_whole_and_replay(release) -> None:
+    """Each has the history that the release showed."""
+    histories = read(release, "shown.json")["histories"]
+    for run_id in folders.EXPORTED:
+        file = release / f"{run_id}.rhx"
+        now = {run_id: json.loads(to_json(load(file)))}
+        check_same(release, {"histories": {run_id: histories[run_id]}}, {"histories": now})
+        replay(file, folders.registry)

@@ -79,6 +79,18 @@ def test_grpc_methods_and_field_numbers(release) -> None:
 
 
 @each_release
+def test_stored_records_only_grow_at_their_end(release) -> None:
+    """This also covers the fields that no stored folder happens to use."""
+    now = surface.layouts()
+    losses = [
+        f"{name} had the fields {fields}, and has {now.get(name)}"
+        for name, fields in read(release, "layouts.json").items()
+        if now.get(name, [])[: len(fields)] != fields or name not in now
+    ]
+    assert not (lost := unexplained(release, losses)), lost
+
+
+@each_release
 def test_shipped_workflows_keep_their_meaning_hashes(release, tmp_path) -> None:
     """Otherwise a cluster would refuse the same file under its deployed version."""
     with tarfile.open(release / "workflows.tar.xz") as archive:
