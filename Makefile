@@ -14,7 +14,7 @@ RUNS   ?= 100000
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos scale endure netns rewrite golden clean install
+.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos scale endure netns rewrite golden record-release clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -113,6 +113,9 @@ rewrite: $(STAMP) ## rewrite the transcripts; read the diff and explain it in th
 
 golden: $(STAMP) ## store the histories of new scenarios; stored ones are never touched
 	$(BIN)/python -m pytest -q --golden tests/golden -k "has_its"
+
+record-release: $(STAMP) ## record what a released commit offers and stores, for all later tests: COMMIT=HEAD
+	@$(BIN)/python -m tests.golden.releases $(or $(COMMIT),HEAD)
 
 clean:           ## remove what was built
 	rm -rf build dist $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis

@@ -35,6 +35,13 @@ def served(tmp_path_factory):
     return surface.served(tmp_path_factory.mktemp("served"))
 
 
+def test_each_release_has_its_record() -> None:
+    """After the commit of a release, `make record-release` writes it."""
+    released = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert released
+    assert {*released} <= {read(release, "version.json") for release in RELEASES}
+
+
 @each_release
 def test_a_record_is_never_rewritten(release) -> None:
     """The files are those that the release wrote."""
