@@ -110,7 +110,7 @@ def deploy(
     """Deploy `.rwf` files and Python workflows, all or none.
 
     Before that, the command runs the tests in the files, compares each workflow with the version that new
-    runs take now, asks all nodes whether they have its activities, and replays the live runs on it. Live
+    runs take now, compares its activities with those of all nodes, and replays the live runs on it. Live
     runs stay on their version in any case. What is deployed already is left as it is. A Python version is a
     draft until enough nodes have its code.
     Exit code 0: done; 1: refused, nothing is changed; 5: no node answers that knows it, so repeat the command.
@@ -137,6 +137,9 @@ def deploy(
         ]
         for line in () if as_json else chain.from_iterable(map(_lines, reports)):
             print(line)
+        warnings = [*_warnings(http, known.values(), candidates, new)]
+        for line in () if as_json else warnings:
+            print(f"warning: {line}")
         wrong = any(report.wrong for report in reports)
         views: Sequence[DefinitionView] = ()
         if len(new) > 1 and not wrong and http.status().format == OLDEST:
@@ -153,7 +156,9 @@ def deploy(
             # An answer may have been lost, and the command came twice.
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
     if as_json:
-        render.json({"deployed": [*views], "reports": [*map(_plain, reports)]})
+        render.json(
+            {"deployed": [*views], "reports": [*map(_plain, reports)], "warnings": warnings}
+        )
     else:
         for view in views:
             state = "deployed" if view.new else "is deployed already"
@@ -235,12 +240,16 @@ def _checked(
 ) -> Report:
     """Compare a workflow with what is deployed, with the nodes and with the live runs."""
     from raftoral.cli.fitting import ended_histories, live_histories, shapes
+    from raftoral.registry.contracts import is_mismatch
 
     definition, code = new
     report = Report(
         definition.name, definition.version, 0 if now is None else now.version, nodes=missing
     )
-    if definition.kind == "rwf" and missing and all(missing.values()):
+    if mismatched := [node for node, why in missing.items() if is_mismatch(why)]:
+        nodes = ", ".join(map(str, mismatched))
+        report.wrong.append(f"its declarations do not fit the functions of node {nodes}")
+    elif definition.kind == "rwf" and missing and all(missing.values()):
         report.wrong.append(f"no node can run it: {next(iter(missing.values()))}")
     if now is None:
         return report
@@ -266,6 +275,46 @@ def _checked(
             f"{unfit} live runs do not fit it, and --require all says that they must"
         )
     return report
+
+
+def _warnings(
+    http: Client,
+    deployed: Iterable[DefinitionView],
+    candidates: Sequence[Candidate],
+    new: Sequence[Candidate],
+) -> Iterator[str]:
+    """Yield what is wrong with versions that are deployed already, which is no reason to refuse others."""
+    from raftoral.cli.fitting import LIVE
+    from raftoral.registry.contracts import is_mismatch
+
+    old = [one.definition for one in candidates if one not in new and one.definition.kind == "rwf"]
+    for definition, nodes in zip(old, http.missing(old) if old else [], strict=True):
+        for node, why in nodes.items():
+            if is_mismatch(why):
+                yield f"{definition} does not fit the activities of node {node}: {why}"
+    given = {(one.definition.name, one.definition.version) for one in candidates}
+    has_registry = any(one.definition.kind == "python" and one.code for one in candidates)
+    for view in deployed:
+        name, version = view.name, view.version
+        if view.kind != "python" or (name, version) in given:
+            continue
+        if not has_registry and all(name != other for other, _ in given):
+            continue
+        pages = (http.list(status, name, 1, version=version) for status in LIVE)
+        example = next(chain.from_iterable(pages), None)
+        if example is None:
+            continue
+        if all(http.missing([http.definition(name, version)])[0].values()):
+            lacks = "no node has its code, so they are parked"
+        elif has_registry:
+            lacks = "its code is not in these files, so they park once no node has it"
+        else:
+            continue
+        newer = max((number for other, number in given if other == name), default="VERSION")
+        yield (
+            f"{name} version {version} has live runs, such as {example.id}, and {lacks}. Keep it in "
+            f"the Registry, or move them: `raftoral migrate {name} --from {version} --to {newer}`"
+        )
 
 
 def _differences(old: Definition, new: Definition) -> list[Difference]:

@@ -25,12 +25,14 @@ from raftoral.errors import (
     UpdateRefused,
     UsageError,
 )
+from raftoral.ids import Epoch
 from raftoral.machines import mail, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     BeatCallback,
     Cancel,
     CompleteCallback,
+    HandOver,
     Pause,
     Resume,
     Signal,
@@ -207,7 +209,21 @@ class Requests:
     async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
         """Let a paused run go on."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Resume(chosen, request or self._unique()), by)
+        result = await self._say(chosen, Resume(chosen, request or self._unique()), by)
+        if result[1] == runs.PARKED:
+            await self._offer(chosen)
+
+    async def _offer(self, run_id: RunId) -> None:
+        """Have the members try a run again that none of them could continue."""
+        run = await self._lookup.show(run_id)
+        if run.owner or run.ended:
+            return
+        for member in self._routing.members(self._routing.group_of(run_id)):
+            with suppress(
+                InvalidInput
+            ):  # Stale: that member is down, or the run has an owner by now.
+                await self._say(run_id, HandOver(run_id, Epoch(run.epoch), "", member))
+                return
 
     # -------------------------------------------------------------- what it is sent
     async def signal(

@@ -7,12 +7,13 @@ be there, the leader of group 0 was asked.
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
 from raftoral.formats import OLDEST
 from raftoral.ids import MANAGEMENT
-from raftoral.lang.compile import compile_source
+from raftoral.lang.compile import activities, compile_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.lang.verify import new_forms
@@ -23,7 +24,7 @@ from raftoral.registry.definition import Definition, Reach, python_definition, r
 from raftoral.runtime.views import DefinitionView, checks_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from raftoral.kv import Reader
     from raftoral.machines.runs import Run
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.definitions.edits import Edits
     from raftoral.security.signing import Verifier
     from raftoral.values import Value
+
+log = logging.getLogger("raftoral.node")
 
 DEPLOY_BYTES_MAX: Final = 4 * 2**20
 
@@ -49,6 +52,8 @@ class Deploying:
         self._routing = routing
         self._edits = edits
         self._verifier = verifier
+        self.ask_nodes: Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None = None
+        """Returns for each definition why nodes could not run it, by node."""
 
     async def deploy_text(self, path: str, text: str) -> list[DefinitionView]:
         """Compile a `.rwf` source and deploy every workflow in it; `DefinitionRefused` shows why not."""
@@ -108,6 +113,29 @@ class Deploying:
             return earlier
         return definition.in_format(management.cluster_format(topology))
 
+    async def _check_signatures(self, definitions: list[Definition]) -> None:
+        """Refuse `.rwf` code that declares an activity otherwise than a node has it.
+
+        What is deployed already only gets a warning, so that an application still starts. So does an edit in
+        development, where the function may be the next thing to be saved.
+        """
+        asked = [each for each in definitions if each.kind == "rwf" and activities(each.ir)]
+        if not asked or self.ask_nodes is None:
+            return
+        from raftoral.registry.contracts import is_mismatch
+
+        for each, nodes in zip(asked, await self.ask_nodes(asked), strict=True):
+            for node, why in nodes.items():
+                if not is_mismatch(why):
+                    continue
+                text = f"{each} does not fit the activities of node {node}: {why}"
+                known = catalog.find(self._routing.topology, each.name, each.version)
+                if self._edits is None and (
+                    known is None or known.meaning_hash != each.meaning_hash
+                ):
+                    raise DefinitionRefused(text)
+                log.warning("%s", text)
+
     def _check_readable(self, definitions: list[Definition]) -> None:
         """Refuse what the release before cannot read, as long as a node may run it."""
         if management.cluster_format(self._routing.topology) != OLDEST:
@@ -141,6 +169,7 @@ class Deploying:
         checks: Sequence[str] = (),
     ) -> list[DefinitionView]:
         self._routing.check_room(MANAGEMENT)
+        await self._check_signatures(definitions)
         if management.cluster_format(self._routing.topology) == OLDEST:
             self._check_readable(definitions)
             # Nodes of the release before know no such command. They get one after the other, as from there.
@@ -169,6 +198,7 @@ class Deploying:
         code. `DefinitionRefused` if it is not deployed, or was amended meanwhile.
         """
         self._check([definition], signature)
+        await self._check_signatures([definition])
         return await self._amend(definition, instead_of)
 
     async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:

@@ -69,12 +69,14 @@ class Versions:
         now = asyncio.get_running_loop().time
         # Soon enough that the caller gets the reason, and not a timeout of its own.
         until = now() + self._routing.timeout_s / 2
+        asked = False
         while True:
             run = await self._lookup.show(run_id)
-            if run.ended:
+            if run.ended and not (asked and run.version == version):
                 raise RunEnded(f"run {run_id} has ended: it is {run.status}")
             if run.version == version:
                 return
+            asked = True
             body: list[Value] = [run_id, version, other_undo]
             here = partial(self._serve_migrate, run_id, version, other_undo)
             try:
