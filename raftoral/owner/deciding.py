@@ -13,6 +13,7 @@ from raftoral.convert import fits, from_plain, to_plain
 from raftoral.errors import RaftoralError, WorkflowFailed
 from raftoral.ids import Millis
 from raftoral.replay.effects import Now, Random, Uuid
+from raftoral.replay.effects.sagas import DONE
 from raftoral.replay.failures import concluded, failure_of, outcome_unknown, recorded, still_unknown
 from raftoral.replay.history import (
     ActivityEnded,
@@ -40,6 +41,7 @@ from raftoral.replay.waits import (
     UpdateWait,
     Wait,
     due_after,
+    is_compensation,
     note_kind,
     timer_due,
 )
@@ -259,6 +261,14 @@ def attempted(
     classes = outcome.classes if isinstance(outcome, WorkflowFailed) else ()
     options = wait.effect.options
     policy = options.policy
+    if failure[0] == "BadResult":
+        # With a line of the application it was raised inside the activity, which has not returned.
+        done = wait.rules.marks_done and not getattr(outcome, "where", "")
+        if done and is_compensation(wait):
+            return ActivityEnded(wait.path, wait.call, True, None, wait.attempt)
+        failure = _marked(failure, done=done)
+        if done and (options.outcome_of is not None or "BadResult" not in policy.only):
+            return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
     seeking = options.outcome_of is not None and outcome_unknown(failure)
     failures = wait.attempt - wait.lost - wait.forgiven
     if not wait.cancelling and (seeking or policy.repeats(str(failure[0]), failures, classes)):
@@ -268,6 +278,17 @@ def attempted(
         if wait.due is None or at < wait.due:
             return AttemptFailed(wait.path, wait.attempt, failure, at, wait.lost)
     return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
+
+
+def _marked(failure: Failure, *, done: bool) -> Failure:
+    """Return a ``BadResult`` that says whether its activity has done its work."""
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    if done:
+        return [name, message, {**details, "outcome": DONE}, *rest]
+    if details.get("outcome") == DONE:  # That of another run, which the activity has waited for.
+        return [name, message, {**details, "outcome": "unknown"}, *rest]
+    return failure
 
 
 def unstorable(

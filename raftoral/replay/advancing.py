@@ -57,7 +57,7 @@ from raftoral.replay.history import (
     Logged,
     encode,
 )
-from raftoral.replay.joins import Branch, Join
+from raftoral.replay.joins import Branch, Join, check_size
 from raftoral.replay.outbox import Outbox
 from raftoral.replay.packing import call_bytes, end_bytes, failed_bytes, set_bytes
 from raftoral.replay.rules import CURRENT
@@ -514,6 +514,7 @@ class Advancing:
     # -------------------------------------------------------------- groups of branches
     def _open_group(self, branch: Branch, effect: Group[Any]) -> None:
         plan = effect.plan
+        check_size(plan, self.rules)
         more = len(plan.makers) if plan.limit is None else min(plan.limit, len(plan.makers))
         if self._live_branches + more > LIVE_BRANCHES_MAX:
             raise LimitExceeded(

@@ -56,7 +56,10 @@ HISTORY_TOO_LONG: Final = "HistoryTooLong"
 
 
 BRANCHES_MAX: Final = 1_000
-"""How many branches one group may have."""
+"""How many branches of one group may run at once."""
+
+ITEMS_MAX: Final = HISTORY_EVENTS_MAX
+"""How many branches a group with a limit may have in all."""
 
 FAILURES_MAX: Final = 10
 """How many failed attempts of a step a history holds before it leaves most of them out."""
@@ -590,9 +593,9 @@ def _fits(event: Event) -> bool:
         case TimerStarted(str(), int(due)):
             return type(due) is int and 0 <= due <= DUE_MAX
         case BranchesOpened(str(), int(n)):
-            return type(n) is int and 0 <= n <= BRANCHES_MAX
+            return type(n) is int and 0 <= n <= ITEMS_MAX
         case BranchesClosed(str(), list(order)):
-            return len(order) <= BRANCHES_MAX and all(type(index) is int for index in order)
+            return len(order) <= ITEMS_MAX and all(type(index) is int for index in order)
         case ChildRequested(str(), str(), str(), int(), list() | dict(), close, bool()):
             return close in CLOSINGS
         case ValueRecorded(str(), kind, _):

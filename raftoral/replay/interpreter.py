@@ -83,6 +83,7 @@ from raftoral.replay.waits import (
     UpdateWait,
     Wait,
     describe_waiting,
+    is_compensation,
 )
 from raftoral.replay.wording import describe
 from raftoral.values import instant_of
@@ -172,10 +173,11 @@ class Replay(Advancing):
 
         Empty for a step that may or may not have worked.
         """
-        found = {}
+        found, seen = {}, set[int]()
         for branch in {*self._owners.values()}:
             undo = branch.scopes.undo
-            while undo is not None:
+            while undo is not None and id(undo) not in seen:
+                seen.add(id(undo))
                 for step in undo.entries:
                     found[step.path] = (
                         call_bytes(step.compensation)
@@ -442,6 +444,9 @@ class Replay(Advancing):
                 self._throw(branch, due)
             else:
                 self._throw(branch, failure)
+            return
+        if event.value is None and self.rules.marks_done and is_compensation(wait):
+            self._resume(branch, None)  # Also in place of a result that could not be stored.
             return
         function = wait.effect.call.function
         try:

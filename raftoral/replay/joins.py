@@ -12,7 +12,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftoral.errors import Cancelled, WorkflowFailed
+from raftoral.errors import Cancelled, LimitExceeded, UsageError, WorkflowFailed
 from raftoral.replay.effects.branches import (
     ALL,
     BATCH,
@@ -30,12 +30,14 @@ from raftoral.replay.effects.branches import (
     Won,
 )
 from raftoral.replay.effects.sagas import not_undone
+from raftoral.replay.history import BRANCHES_MAX, ITEMS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
     from raftoral.replay.effects import Cell, Effect, Scopes
     from raftoral.replay.effects.sagas import Broken, TakeBack, TakenBack
+    from raftoral.replay.rules import Rules
     from raftoral.replay.waits import Wait
 
 
@@ -69,11 +71,26 @@ class Branch:
     variables: Context = field(default_factory=Context)
 
 
+def check_size(plan: Plan, rules: Rules) -> None:
+    """Refuse a group with too many branches in all; how many run at once is checked for the whole run."""
+    size = len(plan.makers)
+    if size > BRANCHES_MAX and not rules.long_fan_outs:
+        raise UsageError(
+            f"a group has at most {BRANCHES_MAX:,} branches, not {size:,}, in a run that started before "
+            "the upgrade to 0.4 was finished; go through the items in parts, or start a new run"
+        )
+    if size > ITEMS_MAX:
+        raise LimitExceeded(
+            f"a group has at most {ITEMS_MAX:,} branches, as many as a history has events, not {size:,}; "
+            "give batches of the items to child workflows, or use `ContinueAsNew`"
+        )
+
+
 class Join:
     """A group of branches under way: what its parent branch is blocked on."""
 
     __slots__ = (
-        "begun", "branches", "closed", "error", "order", "outcomes", "parent", "path", "plan",
+        "begun", "branches", "closed", "done", "error", "order", "outcomes", "parent", "path", "plan",
         "reason", "running", "stopping", "undo_error",
     )  # fmt: skip
 
@@ -86,6 +103,7 @@ class Join:
         self.order: list[int] = []
         self.begun = 0
         self.running = 0
+        self.done = 0
         self.stopping = False
         self.closed = False
         self.reason = EVERY
@@ -129,6 +147,7 @@ class Join:
         if isinstance(error, Cancelled) and branch.cancelling:
             status = CANCELLED
         self.outcomes[index] = Outcome(index, self.name_of(index), status, value, error)
+        self.done += status == DONE
         if self.stopping:
             if error is not None and _undo_failed(error):
                 self.undo_error = not_undone(error, self.undo_error)
@@ -145,9 +164,8 @@ class Join:
         if plan.mode == ALL:
             self.error = error
             return status == FAILED
-        done = sum(each.status == DONE for each in self.outcomes.values())
-        failed = len(self.outcomes) - done
-        if plan.enough is not None and done >= plan.enough:
+        failed = len(self.outcomes) - self.done
+        if plan.enough is not None and self.done >= plan.enough:
             self.reason = ENOUGH
             return True
         beyond = plan.failures is not None and failed > plan.failures

@@ -29,11 +29,22 @@ class Rules:
     """A saga also compensates a step with an unknown outcome, and a race the last step of a loser."""
     compensates_concurrently: bool = True
     """A compensation that keeps failing lets older ones start, and `CompensationFailed` has details."""
+    long_fan_outs: bool = True
+    """Whether a group with a limit may have more branches in all than may run at once."""
+    marks_done: bool = True
+    """Whether a ``BadResult`` records that its activity has done its work, so that a saga can compensate it."""
 
 
 CURRENT: Final = Rules(number=1, format=3)
 
-EARLIER: Final = Rules(number=0, format=1, hints=ALL_OR_NOTHING, explains_failures=False)
+EARLIER: Final = Rules(
+    number=0,
+    format=1,
+    hints=ALL_OR_NOTHING,
+    explains_failures=False,
+    long_fan_outs=False,
+    marks_done=False,
+)
 """The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from there is finished."""
 
 LEGACY: Final = replace(

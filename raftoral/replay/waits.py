@@ -19,6 +19,7 @@ from raftoral.replay.effects import (
     Uuid,
     as_span,
 )
+from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import DUE_MAX
 from raftoral.replay.rules import CURRENT, Rules
 from raftoral.replay.wording import describe_call
@@ -151,6 +152,11 @@ Wait: TypeAlias = (
     | CallbackWait
     | ChildWait
 )
+
+
+def is_compensation(wait: ComputeWait) -> bool:
+    """Return whether a step takes another one back, so that nothing reads its result."""
+    return wait.path.startswith(UNDO) and wait.effect.options.outcome_of is None
 
 
 def describe_waiting(waiting: Wait) -> str:

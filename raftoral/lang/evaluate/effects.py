@@ -178,20 +178,32 @@ def compute(
     name, undo_args, undo_clauses = undo
     back = _invocation(c, name, undo_args)
     back_options = options(c, undo_clauses)
+    reads_result = slot is not None and _reads(undo, slot)
 
     def step(f: Frame) -> Compute[Any]:
         # As they are now: whether the step is done may be found out when the program is elsewhere.
         own = beside(f)
 
-        def taken_back(result: Any) -> Compute[Any]:
-            if slot is not None:
-                own[slot] = result
+        def taken_back(_result: Any) -> Compute[Any]:
             with Sound(own[0]):
                 return Compute.of(None, back(own), back_options(own))
 
-        return Compute.of(key, invoked(f), made(f)).undone_by(taken_back)
+        def with_result(result: Any) -> Compute[Any]:
+            assert slot is not None
+            own[slot] = result
+            return taken_back(None)
+
+        compute = Compute.of(key, invoked(f), made(f))
+        return compute.undone_by(with_result if reads_result else taken_back)
 
     return step
+
+
+def _reads(node: Any, slot: int) -> bool:
+    """Return whether a piece of IR reads a variable."""
+    if not isinstance(node, list):
+        return False
+    return node == ["local", slot] or any(_reads(part, slot) for part in node)
 
 
 def _invocation(c: Compiler, activity: str, args: Node) -> Callable[[Frame], Invocation]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from raftoral.errors import CorruptionError, WorkflowFailed
+from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -39,10 +40,11 @@ class Exhausted(Exception):
 class Shared:
     """What all branches of one run share: what it knows of itself, and where each branch stands."""
 
-    __slots__ = ("__weakref__", "checks_errors", "own", "places")
+    __slots__ = ("__weakref__", "checks_errors", "own", "places", "rules")
 
-    def __init__(self, own: dict[str, Value]) -> None:
+    def __init__(self, own: dict[str, Value], rules: Rules = CURRENT) -> None:
         self.own = own
+        self.rules = rules
         self.checks_errors = True
         """Whether the fields of a caught error are checked; see `raftoral.replay.rules`."""
         self.places: WeakKeyDictionary[Any, Frame] = WeakKeyDictionary()

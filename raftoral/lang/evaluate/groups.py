@@ -16,7 +16,7 @@ from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, Sound, beside
 from raftoral.replay.effects import ForEach, Parallel, Race, Saga, Sleep, SleepUntil, undo_now
 from raftoral.replay.effects.branches import DONE, FAILED, TOO_MANY
 from raftoral.replay.failures import failure_of
-from raftoral.replay.history import BRANCHES_MAX
+from raftoral.replay.history import BRANCHES_MAX, ITEMS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from raftoral.lang.evaluate.program import Compiler
     from raftoral.lang.ir import Node
     from raftoral.replay.effects import Effect, Outcome, Outcomes, Won
+    from raftoral.replay.rules import Rules
     from raftoral.values import Value
 
 
@@ -177,9 +178,7 @@ def fan(
     def step(f: Frame) -> Effect[Any]:
         items = [*items_of(source(f))]
         if len(items) > BRANCHES_MAX:
-            raise WorkflowFailed(
-                "TooLarge", f"{len(items):,} turns at once; {BRANCHES_MAX:,} are possible"
-            )
+            _check_long(len(items), bounds, f[0].shared.rules)
         f[0].spend(len(items))
         seen: set[str] = set()
         turns: list[tuple[str, Frame]] = []
@@ -195,6 +194,16 @@ def fan(
         return bounds.applied(f, group)
 
     return step
+
+
+def _check_long(turns: int, bounds: Bounds, rules: Rules) -> None:
+    """Refuse a fan-out with more turns than may run at once, unless it has a limit and fits a history."""
+    if bounds.limit is None or not rules.long_fan_outs:
+        raise WorkflowFailed("TooLarge", f"{turns:,} turns at once; {BRANCHES_MAX:,} are possible")
+    if turns > ITEMS_MAX:
+        raise WorkflowFailed(
+            "TooLarge", f"{turns:,} turns; with a limit {ITEMS_MAX:,} are possible"
+        )
 
 
 def _listed(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:

@@ -59,7 +59,7 @@ class Evaluation:
     ) -> None:
         unit = program.unit
         self._unit = unit
-        self._shared = Shared(own or {})
+        self._shared = Shared(own or {}, rules)
         self._shared.checks_errors = rules.explains_failures
         self._frame: Frame = [Meter(unit.fuel, self._shared), *[None] * unit.slots]
         for slot, field in enumerate(unit.inputs, 1):

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, overl
 
 from raftoral.errors import UsageError
 from raftoral.replay.effects.base import Branch, Effect, Flow, check_key
-from raftoral.replay.history import BRANCHES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -241,6 +240,9 @@ class ForEach(_Tolerant[list[R], R], Generic[R]):
 
     ``by`` gives each item a name, so that the paths of its steps do not depend on the order:
     with ``ForEach("pages", pages, fetch, by=lambda page: page.id)`` they begin with ``pages[id]``.
+
+    Up to 1,000 items run at once. With a ``limit`` there may be as many items as the history has room
+    for: 20,000 events, of which each step takes one.
     """
 
     __slots__ = ()
@@ -287,11 +289,6 @@ def _plan(
 
 
 def _checked(plan: Plan) -> Plan:
-    if len(plan.makers) > BRANCHES_MAX:
-        raise UsageError(
-            f"a group has at most {BRANCHES_MAX:,} branches, not {len(plan.makers):,}; "
-            "go through the items in parts"
-        )
     if len(set(plan.segments)) != len(plan.segments):
         raise UsageError("two branches of one group have the same name")
     return plan

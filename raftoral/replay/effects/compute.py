@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from dis import get_instructions
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
 from raftoral.errors import UsageError
@@ -217,6 +219,26 @@ class Compute(Effect[T]):
 
     def __repr__(self) -> str:
         return f"Compute({self.key!r}, {self.call.activity})"
+
+
+def needs_result(undo: Invocation | Callable[[Any], Compute[Any]]) -> bool:
+    """Return whether a compensation may read the result of its step.
+
+    A function does not if its code never mentions its first parameter, as in ``lambda _: Compute(...)``.
+    """
+    if isinstance(undo, Invocation):
+        return any(arg is RESULT for arg in (*undo.args, *dict(undo.kwargs).values()))
+    if not isinstance(undo, FunctionType) or not undo.__code__.co_argcount:
+        return True
+    code = undo.__code__
+    name = code.co_varnames[0]
+    # Since Python 3.13 one instruction may name two variables.
+    used = (each.argval for each in get_instructions(code) if "FAST" in each.opname)
+    return (
+        name in code.co_cellvars
+        or not {"locals", "vars", "eval"}.isdisjoint(code.co_names)
+        or any(name in (one if isinstance(one, tuple) else (one,)) for one in used)
+    )
 
 
 def undoing(undo: Invocation | Callable[[Any], Compute[Any]], result: object) -> Compute[Any]:

@@ -14,13 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from raftoral.errors import Cancelled, UsageError, WorkflowFailed
 from raftoral.replay.effects.activities import RetryPolicy
 from raftoral.replay.effects.base import Effect, Flow
-from raftoral.replay.effects.compute import ONCE, Compute, undoing
+from raftoral.replay.effects.compute import ONCE, Compute, needs_result, undoing
 from raftoral.replay.effects.scopes import current_scopes
 from raftoral.replay.failures import failure_of
 from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable
+    from collections.abc import Callable, Generator, Iterable
+
+    from raftoral.replay.effects.activities import Invocation
 
 T = TypeVar("T")
 
@@ -32,6 +34,9 @@ OUTCOME: Final = "#outcome"
 
 UNKNOWN: Final = "OutcomeUnknown"
 """The failure to take back a step that may have been done, and must not be attempted again."""
+
+DONE: Final = "done"
+"""The ``outcome`` in the details of a ``BadResult`` whose activity has returned."""
 
 PATIENCE: Final = 3
 """After how many failed attempts of a compensation older ones, and the winner of a race, go on."""
@@ -84,6 +89,8 @@ class Doubt:
         """Attempt the step again, with its idempotency key; return its compensation if it worked."""
         options, undo = self.step.options, self.step.options.undo
         assert undo is not None, "a step without a compensation is not in doubt"
+        if is_done(self.failure):
+            return _without_result(undo, self.failure)
         again_allowed = not options.once or options.policy.repeats(
             self.failure.name, 1, self.failure.classes
         )
@@ -97,9 +104,28 @@ class Doubt:
         again = replace(options, deadline=None, undo=None, outcome_of=(path, self.failure.attempts))
         try:
             result = yield from Compute.of(key, self.step.call, again)
-        except WorkflowFailed:
-            return None  # It says itself that it has not worked.
+        except WorkflowFailed as failure:
+            # Any other failure says that it has not worked.
+            return _without_result(undo, failure) if is_done(failure) else None
         return undoing(undo, result)
+
+
+def is_done(failure: WorkflowFailed) -> bool:
+    """Return whether a step has done its work, and failed only because its result cannot be stored."""
+    return failure.name == "BadResult" and failure.details.get("outcome") == DONE
+
+
+def _without_result(
+    undo: Invocation | Callable[[Any], Compute[Any]], failure: WorkflowFailed
+) -> Compute[Any]:
+    """Return the compensation of a step whose result is lost, or raise that it needs the result."""
+    if needs_result(undo):
+        raise WorkflowFailed(
+            UNKNOWN,
+            f"the step is done, but its compensation needs the result ({failure}). Undo it by hand, and "
+            "have the activity return a reference to its data",
+        )
+    return undoing(undo, None)
 
 
 class TakenBack(Effect[None]):

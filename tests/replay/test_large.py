@@ -1,0 +1,179 @@
+"""Results that cannot be stored, and fan-outs with more items than may run at once."""
+
+# ruff: noqa: D103
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftoral import (
+    RESULT,
+    Compute,
+    Flow,
+    ForEach,
+    Registry,
+    Saga,
+    Sleep,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
+from raftoral.errors import UsageError
+from raftoral.ids import RunId
+from raftoral.machines.commands import RetryRun
+from raftoral.replay.effects.compute import needs_result
+from raftoral.replay.history import HISTORY_EVENTS_MAX
+from raftoral.replay.rules import EARLIER
+from raftoral.testing import InTurn, Takes, World, run, rwf
+from raftoral.testing import world as worlds
+
+LARGE = b"x" * 300_000
+
+
+@activity("book")
+def book() -> bytes:
+    return LARGE
+
+
+@activity("cancel")
+def cancel(what: Any) -> bytes:
+    return b""
+
+
+def booking(how: str) -> Flow[None]:
+    step = Compute("book", book)
+    if how == "once":
+        step = step.at_most_once()
+    elif how == "only":
+        step = step.retry(3, only=("BadResult",))
+    else:
+        step = step.timeout("1s") if how == "late" else step.retry(3)
+    if how == "result":
+        yield from step.compensate(cancel, what=RESULT)
+    elif how == "function":
+        yield from step.undone_by(lambda _: Compute(None, cancel, "t-1").retry(2))
+    else:
+        yield from step.compensate(cancel, "t-1")
+    raise WorkflowFailed("Later", "the next step fails")
+
+
+@workflow("trip", version=1)
+def trip(how: str) -> Flow[None]:
+    yield from Saga(booking(how))
+
+
+def ended(tested) -> tuple[str, list[str]]:
+    assert tested.status == "failed"
+    return tested.events[-1].value[0], [name for name, _ in tested.calls]
+
+
+@pytest.mark.parametrize(
+    ("how", "result", "error", "calls"),
+    [
+        ("plain", LARGE, "BadResult", "book cancel"),
+        ("plain", object(), "BadResult", "book cancel"),
+        ("once", LARGE, "BadResult", "book cancel"),
+        ("function", LARGE, "BadResult", "book cancel"),
+        ("only", LARGE, "BadResult", "book book book cancel"),
+        ("late", InTurn(Takes("1m"), LARGE), "Timeout", "book book cancel"),
+        ("result", LARGE, "CompensationFailed", "book"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_saga_compensates_a_step_whose_result_cannot_be_stored(how, result, error, calls):
+    tested = run(trip, how, mocks={book: result, cancel: b""})
+    assert ended(tested) == (error, calls.split())
+
+
+def test_the_result_of_a_compensation_may_be_unstorable_and_a_retry_repeats_the_step():
+    world = World(Registry(workflows=[trip]), mocks={"book": b"", "cancel": LARGE})
+    world.start(trip, "plain")
+    world.run()
+    with pytest.raises(WorkflowFailed, match="Later"):
+        world.result()
+    world.propose(RetryRun(RunId("run"), 0))
+    world.run()
+    assert [name for name, _ in world.attempts_made] == ["book", "cancel"] * 2
+
+
+def test_a_function_needs_the_result_wherever_it_mentions_it():
+    other = 1
+    assert not needs_result(lambda _result: other)
+    assert needs_result(lambda result: (other, result))
+    assert needs_result(lambda result: [result for _ in "a"])
+    assert needs_result(lambda result: lambda: result)
+    assert needs_result(lambda *results: results)
+    assert needs_result(str)
+
+
+TEXT = """
+activity seats.book() -> string timeout 5s idempotent
+activity seats.free(id: string) timeout 5s idempotent
+
+workflow by_name version 1 () -> string {
+  saga {
+    compute seat = seats.book() retry 3 compensate seats.free("12A")
+    return seat
+  }
+}
+
+workflow by_result version 1 () -> string {
+  saga {
+    compute seat = seats.book() retry 3 compensate seats.free("{seat}!")
+    return seat
+  }
+}
+
+workflow many version 1 (numbers: list<int>) -> int {
+  for n in numbers parallel limit 50 collect seats {
+    compute seat = seats.book()
+    give seat
+  }
+  return len(seats)
+}
+"""
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "seats.rwf").write_text(TEXT)
+    return tmp_path / "seats.rwf"
+
+
+def test_the_language_knows_whether_a_compensation_reads_the_result(file):
+    mocks = {"seats.book": "x" * 300_000, "seats.free": None}
+    assert ended(run(rwf(file, "by_name"), mocks=mocks)) == ("BadResult", [*mocks])
+    assert ended(run(rwf(file, "by_result"), mocks=mocks)) == ("CompensationFailed", ["seats.book"])
+
+
+def item(number: int) -> Flow[int]:
+    if number % 1000 == 0:
+        yield from Sleep("1s")
+    return number
+
+
+@workflow("newsletter", version=1)
+def newsletter(count: int, limit: int) -> Flow[int]:
+    group = ForEach("readers", range(count), item)
+    outcomes = yield from (group.tolerate().limit(limit) if limit else group.tolerate())
+    return sum(outcomes.values())
+
+
+def test_a_limit_bounds_the_branches_at_once_and_not_the_items(file):
+    most = HISTORY_EVENTS_MAX
+    assert run(newsletter, most, 50).result == sum(range(most))
+    assert run(rwf(file, "many"), [0] * 1200, mocks={"seats.book": "a"}).result == 1200
+    for count, limit, words in [(most + 1, 50, "child"), (1001, 0, "limit"), (1002, 1001, "limit")]:
+        with pytest.raises(UsageError, match=words):
+            run(newsletter, count, limit)
+
+
+def test_a_run_with_the_earlier_rules_records_what_the_release_before_can_replay(monkeypatch, file):
+    monkeypatch.setattr(worlds, "CURRENT", EARLIER)
+    tested = run(trip, "plain", mocks={book: LARGE, cancel: b""})
+    assert ended(tested) == ("CompensationFailed", ["book"] * 3)
+    assert ended(run(rwf(file, "many"), [0] * 1001)) == ("TooLarge", [])
+    with pytest.raises(UsageError, match="before the upgrade"):
+        run(newsletter, 1001, 50)
