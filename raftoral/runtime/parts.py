@@ -71,7 +71,7 @@ class Parts:
     """Replaces ``open_store`` for a data folder, which may take long; reports what it does meanwhile."""
 
 
-async def _open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
+async def open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
     """Open the store in a folder; migrate it first if commit a8fbda7 wrote it."""
     claim = claim or Claim(path)
     with closing(claim.copy()) as held:  # A store that fails to open closes its claim.
@@ -111,7 +111,7 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
         open_store,
         Room if config.data is None else partial(room_of, config.data),
         _give_back(),
-        None if config.data is None else partial(_open_folder, config.data, claim),
+        None if config.data is None else partial(open_folder, config.data, claim),
     )
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftoral.registry import definition
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import RunEnded
 from raftoral.replay.text import text_of, visible
@@ -15,6 +17,8 @@ from raftoral.values import format_span, instant_of, span_of
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from raftoral.registry.definition import Definition
+    from raftoral.runtime.views import HistoryView
     from raftoral_repl.forks import History
     from raftoral_repl.session import Session
     from raftoral_repl.trace import Stop, Trace
@@ -68,11 +72,20 @@ def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Lin
             )
 
 
+def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
+    """Return whether a node would take ``code`` for that of the run; releases hash Python differently."""
+    if code.meaning_hash == view.meaning_hash:
+        return True
+    if not (code.kind == view.kind == "python" and view.ir):
+        return False
+    return not definition.changes(replace(code, source=view.source, ir=view.ir), code)
+
+
 def opened(session: Session) -> Iterator[Line | str]:
     """Yield what was opened, and where the user stands."""
     view = session.run.view
     yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
-    if session.trace.code.definition.meaning_hash != view.meaning_hash:
+    if not _is_recorded_code(session.trace.code.definition, view):
         yield Line("this is other code than the run was recorded with", "note")
     yield from stopped(session)
 

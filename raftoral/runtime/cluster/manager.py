@@ -32,6 +32,9 @@ log = logging.getLogger("raftoral.manager")
 LOOK_EVERY_TICKS: Final = 10
 """A second: how soon all is looked at again if nothing has changed, for what is due by time."""
 
+RETAIN_LIMIT: Final = 100
+"""How many migrated runs one entry gives their retention; each takes about ten keys."""
+
 FORGET_EVERY_TICKS: Final = 100
 """Ten seconds."""
 
@@ -256,16 +259,16 @@ class Manager:
         return node == self._node or self._host.heard(node) <= self._config.election_timeout_s
 
     def _forget(self, group: GroupId) -> None:
-        command = Forget(FORGET_LIMIT).encode()
+        command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT
         if retention.lacks_settings(self._host.groups[group].state):
             kept = (self._config.retention, self._config.id_retention)
             history, ids = (Millis(millis_of(each)) for each in kept)
-            command = Retain(history, ids, FORGET_LIMIT).encode()
+            command, limit = Retain(history, ids, RETAIN_LIMIT).encode(), RETAIN_LIMIT
 
         async def until_few() -> None:
             """Repeat it while there is more than one entry takes."""
             result = await self._host.propose(group, command, timeout=2.0)
-            while result[0] == "ok" and result[1] >= FORGET_LIMIT:
+            while result[0] == "ok" and result[1] >= limit:
                 result = await self._host.propose(group, command, timeout=2.0)
 
         self._steps.once(group, "forget", until_few)
