@@ -7,7 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from raftoral import BlockingNode, DefinitionRefused
 from raftoral.lint.check import check_paths
+from raftoral.machines import management
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import Definition, Interface, changes, python_definition
 
@@ -222,6 +224,26 @@ def test_a_version_of_release_0_3_keeps_running_and_gains_the_pieces_by_amend(de
     assert stored.meaning_hash == edited.in_format(2).meaning_hash != here.meaning_hash
     assert changes(stored, here) == changes(stored, edited) == ""
     assert changes(replace(here, amends=(stored.meaning_hash,)), edited) == "`shop.Priced.cost`"
+
+
+def test_a_cluster_stores_the_pieces_only_after_its_upgrade(define, monkeypatch):
+    """Until then an edit is not noticed, as in release 0.3. A removed version may come back."""
+    expression = "shop.total(order.lines)"
+    here, edited = define(expression), define(expression, "<cost>", "edited")
+    with BlockingNode(listen="127.0.0.1:0", groups=1) as node:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(management, "cluster_format", lambda _reader: 2)
+            node.deploy_all([here])
+        stored = node.definition("order", 1)
+        assert stored == here.in_format(2)
+        node.set_version("order", 1, "removed")
+        node.deploy_all([here])
+        node.deploy_all([edited])
+        node.amend(here, stored.meaning_hash)
+        with pytest.raises(DefinitionRefused, match=r"another `shop\.Priced\.cost`"):
+            node.deploy_all([edited])
+        with pytest.raises(DefinitionRefused, match="cannot be read"):
+            node.deploy_all([replace(here, reach=b"damaged")])
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="`type` statements came in Python 3.12")
