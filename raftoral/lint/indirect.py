@@ -65,6 +65,9 @@ class Reach:
         self.lines: dict[tuple[str, str], None] = {}
         self.specials: dict[Class, list[str]] = {}
         self._waiting: deque[Piece] = deque(self.pieces)
+        self._classes: deque[Class] = deque()
+        self._unused: dict[str, list[tuple[Class, Class, ast.stmt]]] = {}
+        """By name, the members that do not count yet: of which class, inherited from which, and their code."""
         self._seen: set[object] = set()
         self._modules: dict[Module, None] = {}
         self._open: dict[Module, None] = {}
@@ -80,10 +83,14 @@ class Reach:
     def _advance(self) -> bool:
         """Read the waiting pieces and match the members; return whether anything was added."""
         before = len(self._seen), len(self.pieces)
-        while self._waiting:
-            self._read(self._waiting.popleft())
-        for owner in [*self.specials]:
-            self._members(owner)
+        while self._waiting or self._classes:
+            if self._waiting:
+                self._read(self._waiting.popleft())
+            else:
+                self._read_class(self._classes.popleft())
+        for name in [*filter(self._is_used, self._unused)]:
+            for owner, home, part in self._unused.pop(name):
+                self._count(name, owner, home, part)
         for module in [*self._open]:
             for name in filter(self._is_used, [*module.names]):
                 self._named(self._top.in_module(module, name), made=True)
@@ -287,12 +294,20 @@ class Reach:
     # -------------------------------------------------------------- classes
     def _class(self, owner: Class) -> None:
         """Note that objects of a class may come to the workflow."""
-        if not self._first(owner):
-            return
+        if self._first(owner):
+            self.specials[owner] = sorted(
+                {
+                    name
+                    for each in self._lineage(owner)
+                    for name in each.methods
+                    if _is_special(name)
+                }
+            )
+            self._classes.append(owner)
+
+    def _read_class(self, owner: Class) -> None:
         self._modules[owner.module] = None
-        self.specials[owner] = sorted(
-            {name for each in self._lineage(owner) for name in each.methods if _is_special(name)}
-        )
+        self._members(owner)
         scope = self._scope(owner.module)
         for base in owner.node.bases:
             self._annotation(base, scope)
@@ -322,19 +337,25 @@ class Reach:
         return None
 
     def _members(self, owner: Class) -> None:
-        """Count the members of a class that are special, or whose names are used."""
+        """Count the special methods of a class; its other members wait until their names are used."""
         taken: set[str] = set()
         for home in self._lineage(owner):
             members = [(name, part) for part in home.node.body for name in self._binds(part, home)]
             for name, part in members:
                 is_code = not isinstance(getattr(part, "value", None), _LITERALS)
-                if name in taken or not ((_is_special(name) and is_code) or self._is_used(name)):
+                if name in taken:
                     continue
-                if home is owner:
-                    self._member(part, owner, name)
-                else:  # So that an override which is added later is a change.
-                    self._fact(owner, name, f"from {home.node.name}")
+                if _is_special(name) and is_code:
+                    self._count(name, owner, home, part)
+                else:
+                    self._unused.setdefault(name, []).append((owner, home, part))
             taken.update(name for name, _ in members)
+
+    def _count(self, name: str, owner: Class, home: Class, part: ast.stmt) -> None:
+        if home is owner:
+            self._member(part, owner, name)
+        else:  # So that an override which is added later is a change.
+            self._fact(owner, name, f"from {home.node.name}")
 
     def _binds(self, part: ast.stmt, owner: Class) -> list[str]:
         """Return the methods and class attributes that a statement defines; fields are data."""

@@ -97,7 +97,7 @@ class Loader:
             )
         own = python_definition(workflow)
         changed = changes(definition, own)
-        if changed and own.meaning_hash in definition.amends:
+        if changed and {own.meaning_hash, own.in_format(2).meaning_hash} & {*definition.amends}:
             raise UnknownDefinition(
                 f"{definition} was amended, and this process still has the old code; restart it with "
                 "the new code"

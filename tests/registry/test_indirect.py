@@ -206,6 +206,16 @@ def test_what_the_workflow_cannot_run_stays_free(define):
         assert (changes(before, after), after.meaning_hash) == ("", before.meaning_hash), old
 
 
+def test_a_long_chain_of_classes_is_followed_to_its_end(define):
+    """Deeper than Python's recursion limit would allow."""
+    chain = "".join(f'class C{n}:\n    then: "C{n + 1}"\n' for n in range(1_500))
+    shop = f"    first: 'C0'\n{chain}class C1500:\n    def last(self): return {{}}\n"
+    before, after = (
+        define("order.x.last()", "    # more of Order", shop.format(n)) for n in (1, 2)
+    )
+    assert changes(before, after) == "`shop.C1500.last`"
+
+
 def test_indirect_code_adds_no_lint_errors(define, tmp_path):
     """That a method of this name runs is only possible, not certain."""
     define("[line.stamp() for line in list(order.lines)[1:]]")

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
 from raftoral.lang.check.coverage import Con, Coverage, TooComplex
+from raftoral.lang.check.expressions import RESULT
 from raftoral.lang.check.patterns import pattern
 from raftoral.lang.source import Span
 from raftoral.lang.types import BOOL, UNKNOWN, ErrorType, Type, required, show
@@ -23,7 +24,7 @@ def jump(b: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Nod
     word = type(node).__name__.lower()
     match node:
         case ast.Return(span, value):
-            ir = b.value(value, UNKNOWN if b.inside else b.output, "the result")
+            ir = b.value(value, UNKNOWN if b.inside else b.output, RESULT)
             if b.final:
                 _hides(b, span, word)
             elif b.inside:

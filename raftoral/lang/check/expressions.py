@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 
 
 DEPTH_MAX: Final = 64
+RESULT: Final = "the result"
+"""What reports call the value of a `return`."""
 
 _ERROR_FIELDS: Final[dict[str, Type]] = {"name": STRING, "message": STRING, "attempts": INT}
 
@@ -135,6 +137,8 @@ class Expressions:
                 fixes = inserting(node.span.end, ".0", safe=True)
             else:
                 help_ = ("add `* 1.0` to make it a decimal",)
+        elif what == RESULT and target == NOTHING:
+            help_ = (f"declare the result behind the parameters: `-> {show(kind)}`",)
         elif isinstance(target, ErrorType):
             help_ = ("`fail` and `else` take an error or a text: `OutOfStock(sku: s)`",)
         labels = () if declared is None else (Label(declared, f"declared as {show(target)}"),)

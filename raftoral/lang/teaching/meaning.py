@@ -36,8 +36,6 @@ def taught(
         one = best = left.pop(0)
         if one.fixes:
             best = changed(one, label=str(one.label), fixes=())
-        if kind := re.fullmatch("the result is none, not (.*)", one.message):
-            best = changed(one, help=(f"declare the result behind the parameters: `-> {kind[1]}`",))
         cured: set[object] = set()
         for better, fix in _tries(source, quiet, one, symbols):
             text = applied(source.text, [fix])[0]
@@ -48,16 +46,14 @@ def taught(
                     best, cured = better, known - after
                     if not after:
                         break
+        # One declaration mends all uses of a name; each `self` has to be mended in its place.
+        is_undeclared = source.text[one.span.start : one.span.end] != "self"
         same = [
             each
             for each in left
             if _key(source, each) in cured
             or (each.span == one.span and each.code != one.code)
-            or (
-                each.code in _UNKNOWN
-                and each.message == one.message
-                and one.message.startswith(("cannot find", "there is no"))
-            )
+            or (is_undeclared and each.code in _UNKNOWN and each.message == one.message)
         ]
         left = [each for each in left if each not in same]
         more = (Label(each.span, "and here") for each in same[:3] if each.message == one.message)
