@@ -20,13 +20,12 @@ from numbers import Number
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
-from uuid import UUID
 
 from raftoral.convert import has_fields, to_plain
 from raftoral.errors import RaftoralError
 from raftoral.replay.frames import is_library
 
-_SCALARS: Final = (type(None), str, Number, date, time, timedelta, UUID, PurePath, Enum, range)
+_SCALARS: Final = (type(None), str, Number, date, time, timedelta, PurePath, Enum, range)
 
 _INCIDENTAL: Final = frozenset({"metadata", "retry", "timestamp", "tool_call_id", "ui_visibility"})
 """The fields of a message's parts that are bookkeeping, or differ between two runs of one conversation."""
@@ -71,7 +70,7 @@ class _Reader:
     def _contents(self, value: Any) -> bytes:
         if isinstance(value, bytes | bytearray):
             return bytes(value)
-        if isinstance(value, _SCALARS):
+        if _is_scalar(value):
             return str(value).encode("utf-8", "surrogatepass")
         if isinstance(value, Mapping):
             pairs = [self.read(key) + self.read(each) for key, each in [*value.items()]]
@@ -81,6 +80,10 @@ class _Reader:
         if isinstance(value, list | tuple | deque):
             return b"".join(map(self.read, [*value]))
         return self.read(_state(value))
+
+
+def _is_scalar(value: object) -> bool:
+    return isinstance(value, _SCALARS) or type(value).__name__ == "UUID"
 
 
 def _state(value: Any) -> object:
@@ -112,7 +115,7 @@ def _state(value: Any) -> object:
         return {
             name: each
             for name, each in attributes.items()
-            if isinstance(each, _SCALARS) and not name.startswith("_")
+            if _is_scalar(each) and not name.startswith("_")
         }
 
 

@@ -73,7 +73,7 @@ def _named(read: Sequence[Names]) -> dict[Piece, str]:
         top = partial(names.top, names.function.module)
         waiting.append((top, _decorators(names), (Variable, Function)))
     for resolve, code, kinds in waiting:
-        for piece in _used(code, resolve, kinds):
+        for piece in _used(code, resolve, kinds, read[0]):
             if piece not in found and not is_apart(piece, read[0]):
                 found[piece] = _line(piece)
                 top = partial(read[0].top, piece.module)
@@ -111,9 +111,17 @@ def _decorators(names: Names) -> list[ast.expr]:
     return [one for one in names.function.node.decorator_list if made is None or one is not made[1]]
 
 
-def _used(code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds) -> Iterator[Piece]:
+def _used(
+    code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds, names: Names
+) -> Iterator[Piece]:
     """Yield what some code names of ``kinds``, and the classes that it takes something from."""
+    apart: set[ast.AST] = set()
     for node in (node for tree in code for node in ast.walk(tree)):
+        if node in apart:
+            continue
+        if isinstance(node, ast.Call):
+            for method in _activity_methods(node, resolve, names):
+                apart.update(ast.walk(method))
         match node:
             case ast.Name() | ast.Attribute() if isinstance(found := resolve(node), kinds):
                 yield found
@@ -125,6 +133,21 @@ def _used(code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds) -> Iterator
             case _:
                 continue
         yield from (one for one in map(resolve, owners) if isinstance(one, Class))
+
+
+def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterator[ast.expr]:
+    """Yield the arguments such as ``shop.price`` that name an activity: its object and class do not count.
+
+    They do if the workflow hands over the object itself, as in ``Compute("total", Order.total, order)``.
+    """
+    for at, argument in enumerate(call.args, 1):
+        if isinstance(argument, ast.Attribute) and isinstance(found := resolve(argument), Function):
+            taken = [each.arg for each in (*found.node.args.posonlyargs, *found.node.args.args)]
+            handed = isinstance(resolve(argument.value), Class) and len(call.args) - at >= len(
+                taken
+            )
+            if taken[:1] in (["self"], ["cls"]) and not handed and maker_of(found, names):
+                yield argument
 
 
 def _name(piece: Piece) -> str:

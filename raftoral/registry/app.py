@@ -83,7 +83,8 @@ class Registry:
 
     def warn_of_unresolved_types(self) -> None:
         """Log each annotation that is needed and cannot be resolved, once. A node does this when it starts."""
-        for one in (*self.workflows.values(), *self.activities.values()):
+        registered: list[Any] = [*self.workflows.values(), *self.activities.values()]
+        for one in registered:
             if one not in self._looked_at:
                 self._looked_at.add(one)
                 for warning in unresolved(one):

@@ -1,5 +1,6 @@
 """Activities as methods of objects that hold clients."""
 
+import importlib
 import os
 import threading
 from dataclasses import dataclass
@@ -7,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftoral import Compute, Flow, Registry, UsageError, WorkflowFailed, activity, workflow
+from raftoral.registry.definition import changes, python_definition
 from raftoral.testing import run
 from raftoral.testing.world import World
 
@@ -110,3 +112,34 @@ def test_a_method_can_be_mocked_and_cannot_have_a_process():
     assert run(quote, real=True, mocks={shop.price: Price(7.0)}).result[:2] == [7.0, 7.0]
     with pytest.raises(UsageError, match="does not have the object"):
         Registry(activities=[shop.heavy])
+
+
+APP = """
+from raftoral import Compute, activity, workflow
+
+class Shop:
+    def __init__(self, url):
+        self.url = url
+
+    @activity("shop.price")
+    async def price(self, count):
+        return count * 3
+
+shop = Shop("one")
+
+@workflow("quote", version=1)
+def quote():
+    yield from Compute("bound", shop.price, 2)
+    yield from Compute("unbound", Shop.price, 2)
+"""
+
+
+def test_the_object_of_an_activity_is_no_part_of_a_workflows_version(tmp_path, monkeypatch):
+    """Its code and its arguments may change, as an activity's may; the workflow's own may not."""
+    monkeypatch.syspath_prepend(tmp_path)
+    found = []
+    for at, edit in enumerate([("", ""), ("* 3", "* 4"), ("one", "two"), (", 2)", ", 5)")]):
+        (tmp_path / f"methods_{at}.py").write_text(APP.replace(*edit))
+        importlib.invalidate_caches()
+        found.append(python_definition(importlib.import_module(f"methods_{at}").quote))
+    assert [bool(changes(found[0], each)) for each in found] == [False, False, False, True]

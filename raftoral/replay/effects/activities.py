@@ -152,9 +152,9 @@ class Activity(Generic[P, R]):
 
     def __set_name__(self, owner: type, _name: str) -> None:
         """Become a method, unless the class only holds a function that takes no object."""
-        if isinstance(self.function, classmethod) or (
-            inspect.isfunction(self.function)
-            and [*signature_of(self.function).parameters][:1] == ["self"]
+        function: Any = self.function
+        if isinstance(function, classmethod) or (
+            inspect.isfunction(function) and [*signature_of(function).parameters][:1] == ["self"]
         ):
             self._owner = owner
 
