@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from raftoral.cli import main
 from raftoral.cli.deprecated import current
 from raftoral.client import http
 from raftoral.deprecated import RENAMED
+from raftoral.lang import read
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_app
@@ -192,6 +194,27 @@ def test_a_tested_variable_may_still_be_treated_as_optional(line) -> None:
     (warning,) = compiled(text)[1]
     assert "never none" in warning.message
     assert compile_source(Source("w.rwf", text.replace("var v", "let v"))).has_errors
+
+
+def test_a_text_that_the_first_release_compiled_differently_is_still_its_version(
+    tmp_path, monkeypatch
+) -> None:
+    """Comparing a tested `var` has another IR now. Deploying the same file again changes nothing."""
+    text = """workflow w version 1 (o: int?) -> bool {
+      var v: int? = o
+      return v is not none and v == 1
+    }"""
+    (file := tmp_path / "w.rwf").write_text(text)
+    with raftoral.BlockingNode(data=tmp_path / "data", listen="127.0.0.1:0", groups=1) as node:
+        with monkeypatch.context() as patch:
+            patch.setattr(read, "Program", partial(read.Program, narrows_variables=False))
+            (first,) = node.deploy(text)
+        assert first.meaning_hash != compiled(text)[0]
+        (again,) = node.deploy(text)
+        assert (again.new, again.meaning_hash) == (False, first.meaning_hash)
+        assert main(["deploy", str(file), "--node", str(tmp_path / "data")]) == 0
+        file.write_text(text.replace("== 1", "== 2"))
+        assert main(["deploy", str(file), "--node", str(tmp_path / "data")]) == 1
 
 
 # ------------------------------------------------------------------ commands

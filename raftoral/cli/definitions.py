@@ -210,10 +210,11 @@ def _is_known(
     view = known.get((new.name, new.version))
     if view is None:
         return False
-    if view.meaning_hash != new.meaning_hash and (
-        new.kind != view.kind
-        or new.kind == "rwf"
-        or changes(http.definition(new.name, new.version), new)
+    if view.meaning_hash == new.meaning_hash:
+        return True
+    old = http.definition(new.name, new.version)
+    if new.kind != old.kind or (
+        old.text_hash != new.text_hash if new.kind == "rwf" else changes(old, new)
     ):
         fail(
             f"{new} is deployed with other code, so nothing is deployed; give this code a new "

@@ -169,6 +169,7 @@ class Deploying:
         checks: Sequence[str] = (),
     ) -> list[DefinitionView]:
         self._routing.check_room(MANAGEMENT)
+        definitions = [*map(self._as_deployed, definitions)]
         await self._check_signatures(definitions)
         if management.cluster_format(self._routing.topology) == OLDEST:
             self._check_readable(definitions)
@@ -188,6 +189,13 @@ class Deploying:
             self._view(each, new=each in edited or [each.name, each.version] in added)
             for each in definitions
         ]
+
+    def _as_deployed(self, new: Definition) -> Definition:
+        """Return the deployed version if it has this very text: an earlier release may have compiled it differently."""
+        old = catalog.find(self._routing.topology, new.name, new.version)
+        if old is None or old.meaning_hash == new.meaning_hash:
+            return new
+        return old if old.kind == new.kind == "rwf" and old.text_hash == new.text_hash else new
 
     async def amend(
         self, definition: Definition, instead_of: str, signature: bytes = b""
