@@ -37,7 +37,7 @@ def _with_project(found: list[Found]) -> list[Found]:
     given = project.get() or {}
     return [
         Found(each.setting, _plain(given[each.setting.name]), "the project")
-        if each.setting.name in given and each.source != "argument"
+        if given.get(each.setting.name, each.value) != each.value and each.source != "argument"
         else each
         for each in found
     ]
