@@ -99,7 +99,7 @@ class Versions:
         try:
             await self._routing.ask_with_code(group, here, "run.migrate", body)
         except UnknownDefinition as error:
-            raise RunConflict(f"run {body[0]} stays on its version: {error}") from None
+            raise RunConflict(f"run {body[0]!s} stays on its version: {error}") from None
 
     async def _serve_migrate(self, run_id: str, version: int, other_undo: bool) -> Value:
         group = self._routing.group_of(runs.check_known_id(run_id))
