@@ -16,7 +16,7 @@ from raftoral.codec import pack_message, pack_value, unpack_message
 from raftoral.convert import from_json, to_json, to_plain
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.replay.effects import Queue, as_span
-from raftoral.values import INT_MAX, format_span, millis_of, span_of
+from raftoral.values import EPOCH, INT_MAX, format_span, millis_of, span_of
 
 ID_LENGTH_MAX: Final = 200
 NAME_LENGTH_MAX: Final = 1_000
@@ -198,6 +198,13 @@ def _time(value: object) -> datetime:
     return found
 
 
+def _calendar_time(value: object) -> datetime:
+    """Check a time that a calendar computes with, which overflows near the ends of `datetime`."""
+    if not EPOCH <= (found := _time(value)) or found.year > 9_000:
+        raise expected("a time from 1970 to 9000", value)
+    return found
+
+
 def _duration(value: Any) -> timedelta:
     if (millis := millis_of(as_span(value))) < 0:
         raise ValueError("must not be negative")
@@ -295,6 +302,7 @@ Filter: TypeAlias = Annotated[str, FILTER]
 Attributes: TypeAlias = Annotated[Mapping[str, Any] | None, ATTRIBUTES]
 Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
 Time: TypeAlias = Annotated[datetime, Kind(_time, str, datetime.isoformat)]
+CalendarTime: TypeAlias = Annotated[datetime, Kind(_calendar_time, str, datetime.isoformat)]
 Duration: TypeAlias = Annotated[timedelta | str, Kind(_duration, str, format_span)]
 Timeout: TypeAlias = Annotated[
     Any,

@@ -6,6 +6,7 @@ from typing import Annotated, Self, get_args
 from raftoral.errors import UnknownSchedule
 from raftoral.runtime.operations import responses
 from raftoral.runtime.operations.arguments import (
+    CalendarTime,
     Duration,
     Input,
     Name,
@@ -99,7 +100,7 @@ class TriggerSchedule(
     """Start a run of a schedule now. `at` is the time in its id; the same time starts one run only."""
 
     id: NewId
-    at: Time | None = None
+    at: CalendarTime | None = None
 
     def response_of(self, result: str) -> responses.StartedRuns:
         return responses.StartedRuns([result])
@@ -121,5 +122,5 @@ class BackfillSchedule(
     """Start the runs that a schedule has from start to end, both included; at most 1,000."""
 
     id: NewId
-    start: Time
-    end: Time
+    start: CalendarTime
+    end: CalendarTime
