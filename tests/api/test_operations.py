@@ -171,6 +171,8 @@ BAD = [
     ("catch_up", lambda api: api.put_schedule("s", "idle", when="@daily", catch_up=60)),
     ("what", lambda api: api.deploy(b"workflow")),
     ("definitions", lambda api: api.missing(["idle"])),
+    ("version", lambda api: api.set_version("idle", 2**32, "active")),
+    ("start", lambda api: api.backfill_schedule("s", NOON.replace(year=1), NOON)),
     ("state", lambda api: api.set_version("idle", 1, "off")),
     ("queue", lambda api: api.set_queue("emails")),
     ("scopes", lambda api: api.create_token("root")),

@@ -147,7 +147,8 @@ def outcome(api, node, method, arguments, name):
     except RaftoralError as error:
         if type(error) is RaftoralError:
             raise
-        found = f"raises {type(error).__name__} {error!a} {sorted(vars(error).items())!a}"
+        public = sorted(each for each in vars(error).items() if each[0][0] != "_")
+        found = f"raises {type(error).__name__} {error!a} {public!a}"
     return re.sub(r"[0-9a-f]{32,}|@20\d\d-[\d:.TZ-]+", "...", found.replace(name, "own"))
 
 

@@ -200,7 +200,7 @@ def _time(value: object) -> datetime:
 
 def _calendar_time(value: object) -> datetime:
     """Check a time that a calendar computes with, which overflows near the ends of `datetime`."""
-    if not EPOCH <= (found := _time(value)) or found.year > 9_000:
+    if (found := _time(value)) < EPOCH or found.year > 9_000:
         raise expected("a time from 1970 to 9000", value)
     return found
 
@@ -300,6 +300,7 @@ Actor: TypeAlias = Annotated[str, ACTOR]
 Author: TypeAlias = Annotated[str, AUTHOR]
 Filter: TypeAlias = Annotated[str, FILTER]
 Attributes: TypeAlias = Annotated[Mapping[str, Any] | None, ATTRIBUTES]
+Version: TypeAlias = Annotated[int, whole(0, 2**32 - 1)]  # It has four bytes in keys.
 Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
 Time: TypeAlias = Annotated[datetime, Kind(_time, str, datetime.isoformat)]
 CalendarTime: TypeAlias = Annotated[datetime, Kind(_calendar_time, str, datetime.isoformat)]

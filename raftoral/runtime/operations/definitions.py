@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from raftoral.errors import CorruptionError
 from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Author, Kind, Name, Wire, list_of
+from raftoral.runtime.operations.arguments import Author, Kind, Name, Version, Wire, list_of
 from raftoral.runtime.operations.base import Operation
 from raftoral.runtime.views import DefinitionView, WorkflowView
 
@@ -47,7 +47,7 @@ _DEFINITION = Kind(
 )
 _BYTES = arguments.instance_of(bytes | bytearray, "bytes")
 Signature = Annotated[bytes, Kind(lambda value: bytes(_BYTES(value)), str, bytes.hex, _from_hex)]
-Version = Annotated[
+VersionOrNewest = Annotated[
     int | None, Kind(arguments.NUMBER.check, str, lambda n: "newest" if n is None else n, _version)
 ]
 Strings = Annotated[Sequence[str], list_of(arguments.TEXT)]
@@ -134,7 +134,7 @@ class Definition(
     """Show a version with its source; `newest` is the one that new runs take."""
 
     name: Name
-    version: Version = None
+    version: VersionOrNewest = None
 
     def response_of(self, result: "stored.Definition") -> responses.StoredDefinition:
         return responses.StoredDefinition(
@@ -151,7 +151,7 @@ class Describe(
     """Describe a version: its source, errors, JSON schemas and picture."""
 
     name: Name
-    version: Version = None
+    version: VersionOrNewest = None
     exact, slow = False, True
 
 
@@ -164,7 +164,7 @@ class SetVersion(
     """Make a version `active`, `retiring` or `removed`. `percent` of the new runs take an active one."""
 
     name: Name
-    version: int
+    version: Version
     state: Annotated[str, arguments.one_of("active", "retiring", "removed")]
     percent: int = 100
     by: Author = ""
