@@ -397,8 +397,9 @@ class Index:
             case ast.CompleteCallback(_, name_, answer_):
                 self._use(name_.text, name_.span)
                 self._walk(answer_)
-            case ast.ExpectFailure(_, name_):
+            case ast.ExpectFailure(_, name_, args):
                 self._refer(name_.text, name_.span, "error")
+                self._arguments("function", name_.text, args)
             case _:
                 return False
         return True

@@ -379,7 +379,10 @@ class _Trying:
     ) -> None:
         if one.test is None:
             ended = last.value[0] if failure is not None and isinstance(last.value, list) else None
-            if ended != one.failure:
+            if ended != one.failure or any(
+                as_error(last.value).details.get(name) != self.value(wanted)
+                for name, wanted in one.fields
+            ):
                 shown = "completes" if failure is None else f"ends with {failure}"
                 self.wrong.append((one.span, f"the run {shown}"))
             return

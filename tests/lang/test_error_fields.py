@@ -10,6 +10,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import world
+from raftoral.testing.trials import run_trial
 
 PAY = """
 error Declined { bank_code: string, wait: decimal = 1.0, hint: string? }
@@ -97,3 +98,29 @@ def test_earlier_runs_read_fields_unchecked(monkeypatch):
     """Their histories were recorded that way."""
     monkeypatch.setattr(world, "CURRENT", EARLIER)
     assert paid(Declined(bank_code="51", wait=Decimal(2), hint=7)).result() == "51 4 false"
+
+
+ORDER = """
+error OutOfStock { sku: string, left: int }
+workflow order version 1 () -> int { fail OutOfStock(sku: "lamp", left: 0) }
+test "sold out" for order {
+  expect failure OutOfStock%s
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("fields", "holds"),
+    [("", True), ('(sku: "lamp")', True), ('("lamp", 0)', True), ("(left: 1)", False)],
+)
+def test_a_test_can_expect_fields(fields, holds):
+    """Its report shows all of them."""
+    compiled = compile_source(Source("order.rwf", ORDER % fields))
+    wrong = run_trial(compiled.trials[0], compiled).wrong
+    assert ["'sku': 'lamp'" in words for _, words in wrong] == ([] if holds else [True])
+
+
+@pytest.mark.parametrize("fields", ["(skew: 1)", "(sku: 1)"])
+def test_expected_fields_are_checked(fields):
+    """By name and by type."""
+    assert compile_source(Source("order.rwf", ORDER % fields)).has_errors

@@ -205,7 +205,10 @@ def test_runs_with_one_prompt_are_told_apart_by_their_order_only() -> None:
 
     @activity("both")
     async def both() -> list[str]:
-        return [each.output for each in await asyncio.gather(desk.run("x"), desk.run("x"))]
+        first, second = await asyncio.gather(desk.run("x"), desk.run("x"), return_exceptions=True)
+        if isinstance(second, BaseException):
+            raise second
+        return [str(first), second.output]
 
     with pytest.raises(WorkflowFailed, match="put each into a part"):
         ended(both).result()

@@ -94,10 +94,11 @@ class Expect:
 
 @node
 class ExpectFailure:
-    """``expect failure Name``."""
+    """``expect failure Name``, or ``expect failure Name(field: e)`` with some of its fields."""
 
     span: Span
     name: Ident
+    args: tuple[Arg, ...] = ()
 
 
 TestStep: TypeAlias = "Given | Mock | MockTakes | At | Expect | ExpectFailure"

@@ -67,11 +67,12 @@ class Happening:
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """What holds in the end: an expression, or the name of the failure that the run ends with."""
+    """What holds in the end: an expression, or the failure that the run ends with and some of its fields."""
 
     span: Span
     test: Node | None
     failure: str = ""
+    fields: tuple[tuple[str, Node], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,9 +215,21 @@ class _Test(Expressions):
                 self.happenings.append(self.happening(moment, event))
             case ast.Expect(span, value):
                 self.expectations.append(Expectation(span, self.expected(value)))
-            case ast.ExpectFailure(span, name):
+            case ast.ExpectFailure(span, name, args):
                 failure = self.definitions.error_name(name) or ""
-                self.expectations.append(Expectation(span, None, failure))
+                fields = self.error_fields(name, args, span) if failure and args else ()
+                self.expectations.append(Expectation(span, None, failure, fields))
+
+    def error_fields(
+        self, name: ast.Ident, args: Sequence[ast.Arg], span: Span
+    ) -> tuple[tuple[str, Node], ...]:
+        """Return the fields that are expected of an error; those that are not named may have any value."""
+        shape = self.definitions.find("errors", name.text)
+        fields = {} if shape is None else shape.fields
+        named = {arg.name and arg.name.text for arg in args}
+        if named <= fields.keys():
+            fields = {key: field for key, field in fields.items() if key in named}
+        return self.pairs(args, fields, f"error {name.text}", span)
 
     def plain(self, name: ast.Ident) -> str:
         """Return the name that the run uses, without that of an import."""

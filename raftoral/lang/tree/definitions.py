@@ -171,4 +171,6 @@ class Definitions(Statements):
         return ast.Expect(span(c[0], c[1]), c[1])
 
     def expect_failure(self, c: list[Any]) -> ast.ExpectFailure:
-        return ast.ExpectFailure(span(c[0], c[2]), c[2])
+        if c[-1] is None:
+            return ast.ExpectFailure(span(c[0], c[2]), c[2])
+        return ast.ExpectFailure(span(c[0], c[-1]), c[2], c[4])
