@@ -44,6 +44,10 @@ MESSAGE_DEPTH_MAX: Final = DEPTH_MAX + 16
 ITEMS_MAX: Final = 100_000
 MEDIA_TYPE: Final = "application/msgpack"
 """What HTTP calls a body of such bytes."""
+TAGS_HEADER: Final = "raftoral-tags"
+"""A client sends this header if it reads tags; others get their responses `untagged`."""
+NO_TAGS: Final = "extension 6"
+"""What a node's refusal of tags contains, also that of a release which does not know them."""
 
 # One buffer for all: `packb` takes a new one of 256 KiB from the system each time. Packing calls no
 # Python and so is never interrupted by another thread.
@@ -93,6 +97,11 @@ def bare(data: bytes) -> bytes:
         return data  # They hold no value, so they are equal to themselves only.
 
 
+def is_tagged(data: bytes) -> bool:
+    """Return False if packed bytes surely hold no tag, without reading them."""
+    return _MARK_BYTES in data
+
+
 def untagged(data: bytes) -> bytes:
     """Return packed bytes as the releases before format 3 can read them; see `raftoral.tagged.flat`."""
     return _changed(data, partial(flat, packable=True))
@@ -103,7 +112,7 @@ def _changed(data: bytes, change: Callable[[Any], Any]) -> bytes:
     if _MARK_BYTES not in data:
         return data
     try:
-        return pack_message(change(unpack_trusted(data)), 2 * len(data))
+        return pack_message(change(unpack_trusted(data)), INT_MAX)
     except (CorruptionError, InvalidInput, RecursionError):
         return data  # They hold no value, so they are equal to themselves only.
 

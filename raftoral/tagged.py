@@ -13,7 +13,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from raftoral.values import INT_MAX, INT_MIN, millis_of, span_of
 
@@ -186,7 +186,7 @@ def without(value: Any, mark: int) -> Any:
     if not marks:
         return value.items()
     pairs = zip_longest(value.items(), marks[: len(value)], fillvalue=0)
-    return [pair for pair, its in pairs if not its & mark]  # type: ignore[operator]
+    return [pair for pair, its in pairs if not its & mark]
 
 
 # ------------------------------------------------------------------ without tags
@@ -208,7 +208,7 @@ def flat(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | Non
     if not isinstance(value, Tagged):
         return Decimal(value) if kind is JsonNumber else value
     if kind is Span:
-        return span_of(millis_of(value))
+        return span_of(millis_of(cast("timedelta", value)))
     if kind is Moment:
         return _flat_moment(value, packable)
     if value.tag in SPELLED and not packable:

@@ -18,8 +18,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
-from raftoral.codec import pack_record, unpack
-from raftoral.convert import from_plain, result_type
+from raftoral.codec import pack_record
 from raftoral.convert.annotations import signature_of, written
 from raftoral.errors import (
     Cancelled,
@@ -33,7 +32,7 @@ from raftoral.replay.context import attempt_context
 from raftoral.replay.effects import Activity, as_span
 from raftoral.replay.memory import Memory
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED
-from raftoral.replay.packing import result_bytes
+from raftoral.replay.packing import result_bytes, result_of
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -273,7 +272,7 @@ class _Step:
             stored = self._database.select(self.row.key)
             if stored is not None:
                 data = self._database.wait(self._results.open(stored))
-                return from_plain(unpack(data), result_type(self._function))
+                return result_of(data, self._function)
         except Exception as error:
             _mark(error, UNKNOWN)
             raise

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,7 @@ from raftoral.api.endpoints import ENDPOINTS, Segments, named, quoted
 from raftoral.api.failures import answer_for, refusal
 from raftoral.api.guard import Guard
 from raftoral.api.streams import stopping, streamed, wait_seconds
-from raftoral.codec import MEDIA_TYPE, pack_message
+from raftoral.codec import MEDIA_TYPE, TAGS_HEADER, pack_message, untagged
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError, Unavailable
 from raftoral.runtime.operations import OPERATIONS, base, responses
@@ -110,15 +110,25 @@ async def _operation(kind: type[base.Call], node: Served, request: Request) -> R
     if isinstance(response, AsyncIterator):
         wait_ms = request.query_params.get("wait_ms")
         seconds = int(wait_ms) / 1000 if wait_ms else None
-        return await streamed(response, _doing(request), stopping(request), seconds, exact=exact)
+        return await streamed(
+            response, _doing(request), stopping(request), seconds, pack=_packer(request)
+        )
     if isinstance(response, str) and not exact:
         return Response(response, media_type="text/plain; version=0.0.4")
     return _encoded(request, {"text": response} if isinstance(response, str) else response)
 
 
+def _packer(request: Request) -> Callable[[object], bytes] | None:
+    """Return how a client of ours gets a body packed; None for a caller that takes JSON."""
+    if not bodies.is_exact(request, "accept"):
+        return None
+    finish = bytes if TAGS_HEADER in request.headers else untagged
+    return lambda body: finish(pack_message(to_plain(body), sys.maxsize))
+
+
 def _encoded(request: Request, body: object, status: int = 200) -> Response:
-    if bodies.is_exact(request, "accept"):
-        return Response(pack_message(to_plain(body), sys.maxsize), status, media_type=MEDIA_TYPE)
+    if (pack := _packer(request)) is not None:
+        return Response(pack(body), status, media_type=MEDIA_TYPE)
     return Response(to_json(body), status, media_type="application/json")
 
 

@@ -11,20 +11,18 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sys
 from base64 import b64encode
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from starlette.responses import StreamingResponse
 
 from raftoral.api.failures import problem_of
-from raftoral.codec import pack_message
-from raftoral.convert import to_json, to_plain
+from raftoral.convert import to_json
 from raftoral.errors import NodeStopped
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from starlette.requests import Request
 
@@ -47,6 +45,9 @@ That cannot say that it stops, and waits for its requests then.
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 
 
+Pack: TypeAlias = "Callable[[object], bytes]"
+
+
 class Message(NamedTuple):
     """One event of a stream: its name, its body, and an id to go on behind it."""
 
@@ -54,15 +55,13 @@ class Message(NamedTuple):
     body: object
     id: str = ""
 
-    def encode(self, *, exact: bool = False) -> bytes:
-        """Return the event as it is sent; ``exact`` ones hold bytes of `raftoral.codec` in base64."""
+    def encode(self, pack: Pack | None = None) -> bytes:
+        """Return the event as it is sent; its body is JSON, or in base64 what ``pack`` makes of it."""
         mark = f"id: {self.id}\n" if self.id else ""
         return b"%sevent: %s\ndata: %s\n\n" % (
             mark.encode(),
             self.name.encode(),
-            b64encode(pack_message(to_plain(self.body), sys.maxsize))
-            if exact
-            else to_json(self.body),
+            to_json(self.body) if pack is None else b64encode(pack(self.body)),
         )
 
 
@@ -86,7 +85,7 @@ async def streamed(
     stopping: asyncio.Event,
     seconds: float | None,
     *,
-    exact: bool = False,
+    pack: Pack | None = None,
 ) -> StreamingResponse:
     """Return the answer that sends ``messages``.
 
@@ -98,7 +97,7 @@ async def streamed(
     await asyncio.wait({first}, timeout=SOON_SECONDS)
     if first.done():
         first.result()
-    body = _body(messages, first, doing, stopping, seconds, exact)
+    body = _body(messages, first, doing, stopping, seconds, pack)
     return StreamingResponse(body, 200, _HEADERS, "text/event-stream")
 
 
@@ -108,7 +107,7 @@ async def _body(
     doing: str,
     stopping: asyncio.Event,
     seconds: float | None,
-    exact: bool,
+    pack: Pack | None,
 ) -> AsyncIterator[bytes]:
     loop = asyncio.get_running_loop()
     end = math.inf if seconds is None else loop.time() + seconds
@@ -131,10 +130,10 @@ async def _body(
             if message is None:
                 yield _END
                 return
-            yield message.encode(exact=exact)
+            yield message.encode(pack)
             coming = asyncio.ensure_future(anext(messages, None))
     except Exception as error:
-        yield Message("error", problem_of(error, doing)).encode(exact=exact)
+        yield Message("error", problem_of(error, doing)).encode(pack)
     finally:
         stop.cancel()
         coming.cancel()

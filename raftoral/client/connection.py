@@ -14,8 +14,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import httpx
 
 from raftoral.client.failures import error_of
-from raftoral.codec import MEDIA_TYPE, pack, pack_message, unpack_message
-from raftoral.convert import from_json
+from raftoral.codec import (
+    MEDIA_TYPE,
+    NO_TAGS,
+    TAGS_HEADER,
+    is_tagged,
+    pack,
+    pack_message,
+    unpack_message,
+)
+from raftoral.convert import EARLIER_VALUES, from_json
 from raftoral.errors import (
     CorruptionError,
     InvalidInput,
@@ -92,7 +100,7 @@ class Connection:
         """
         data = None if body is None else pack_message(body, _BODY_BYTES_MAX)
         limits = httpx.Timeout(self._timeout + extra_s)
-        tries = _Tries(self.patience)
+        tries, is_plain = _Tries(self.patience), False
         while True:
             node = self._nodes[self._at]
             try:
@@ -105,6 +113,11 @@ class Connection:
                     await self._wire.end(response)
             except Unavailable as error:
                 await self._go_on(node, error, tries)
+            except InvalidInput as error:
+                if NO_TAGS not in str(error) or data is None or not is_tagged(data) or is_plain:
+                    raise
+                # The cluster has not finished its upgrade, and takes values as release 0.3 sends them.
+                data, is_plain = pack_message(EARLIER_VALUES.data(body), _BODY_BYTES_MAX), True
 
     async def _exchange(
         self,
@@ -118,7 +131,7 @@ class Connection:
         *,
         exact: bool = True,
     ) -> httpx.Response:
-        headers = ({"accept": MEDIA_TYPE} if exact else {}) | dict(more or {})
+        headers = ({"accept": MEDIA_TYPE, TAGS_HEADER: "1"} if exact else {}) | dict(more or {})
         if body is not None:
             headers["content-type"] = MEDIA_TYPE
         if self._token and node.path is None:

@@ -21,6 +21,7 @@ from raftoral.convert.hints import (
 from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
 from raftoral.convert.places import Unreadable
 from raftoral.convert.reading import copied, fits, from_plain
+from raftoral.convert.storing import holds_objects, is_from_elsewhere
 from raftoral.convert.writing import check_declared, register_type, to_plain
 
 __all__ = [
@@ -38,6 +39,8 @@ __all__ = [
     "from_plain",
     "has_fields",
     "hints_of",
+    "holds_objects",
+    "is_from_elsewhere",
     "is_text",
     "json_schema",
     "mentions_float",

@@ -38,7 +38,11 @@ class EarlierValues(Values):
     """`Values` without tags. What a client or a child run of a later release gives loses its tags first."""
 
     def data(self, value: object, at: str = "") -> Value:
-        return value if type(value) in AS_STORED else flat(to_plain(value), dump=to_plain)  # type: ignore[no-any-return]
+        plain: Any = value if type(value) in AS_STORED else flat(to_plain(value), dump=to_plain)
+        return plain  # type: ignore[no-any-return]
+
+    def fields(self, record: Any) -> Value:
+        return self.data(record)
 
     def stored(self, value: object, kind: Any, at: str = "") -> Value:
         plain = self.data(relaxed(self.data(value), kind, at))
@@ -87,7 +91,7 @@ class EarlierValues(Values):
         # No type says what an undeclared list holds, but its parts do.
         return plain, kind(copied(value)) if kind in BARE else held
 
-    def unchecked(self, given: dict[str, Value]) -> Value:
+    def unchecked(self, given: Value) -> Value:
         return given
 
     def progress(self, details: object) -> Value:
@@ -103,16 +107,18 @@ class EarlierValues(Values):
     def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
         return self.read(stored, kind)
 
-    def arguments(self, given: list[Any]) -> tuple[Value, Value]:
-        return self.data(given), None
+    def arguments(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
+        return [[*map(self.data, args)], {name: self.data(kwargs[name]) for name in kwargs}], None
 
     # -------------------------------------------------------------- fields that were added since
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
         optional = _optional(source)
         return bool(optional) and agree(_marked(stored, optional), recorded)
 
-    def earlier_forms(self, stored: Value, source: object, excess: int) -> Iterator[Value]:
-        optional = _optional(source)
+    def earlier_forms(
+        self, args: Sequence[object], kwargs: dict[str, object], excess: int
+    ) -> Iterator[Value]:
+        stored, optional = self.arguments(args, kwargs)[0], _optional([args, kwargs])
         sizes: dict[tuple[frozenset[str], str], int] = {}
         slack = 0
         for record in _records(stored, optional):

@@ -14,7 +14,7 @@ from copy import deepcopy
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.convert.classes import AS_STORED, BARE, custom_of
 from raftoral.convert.layouts import COMPUTED, layout_of
@@ -25,6 +25,7 @@ from raftoral.errors import InvalidInput, UsageError
 from raftoral.tagged import (
     BUILTIN,
     DUMPED,
+    HIDDEN,
     IMPLIED,
     RECORD,
     UNSET,
@@ -35,7 +36,9 @@ from raftoral.tagged import (
     marks_of,
     outer_tag,
     tagged,
+    without,
 )
+from raftoral.values import INT_MAX, INT_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,9 +61,19 @@ class Values:
         """Return the stored form of a value whose type is declared elsewhere, or nowhere."""
         return _guarded(at, _write, value)  # type: ignore[no-any-return]
 
+    def input(self, given: list[Any] | dict[str, Any]) -> Value:
+        """Return `data` for the arguments of a workflow; the order of their names does not count."""
+        if isinstance(given, dict):
+            return {name: self.data(value, f"input.{name}") for name, value in given.items()}
+        return self.data(given, "input")
+
+    def fields(self, record: Any) -> Value:
+        """Return the fields of a stored object, as the arguments of a workflow."""
+        return dict(without(record, HIDDEN)) if isinstance(record, dict) else [*record]
+
     def stored(self, value: object, kind: Any, at: str = "") -> Value:
         """Return the stored form of a value that comes back as ``kind``; raw data is validated here, once."""
-        if type(value) is kind and kind in _ALWAYS_PLAIN:
+        if (kind is Any or type(value) is kind) and _is_plain(value):
             return value  # type: ignore[return-value]
         return _guarded(at, _admitted, value, kind)[0]  # type: ignore[no-any-return]
 
@@ -96,9 +109,9 @@ class Values:
             return None, None
         return _guarded("", _admitted, value, kind)  # type: ignore[no-any-return]
 
-    def unchecked(self, given: dict[str, Value]) -> Value:
+    def unchecked(self, given: Value) -> Value:
         """Return an input that no process with the workflow's code has seen."""
-        return tagged(_UNCHECKED, given)  # type: ignore[no-any-return]
+        return tagged(_UNCHECKED, dict(sorted(cast("dict[str, Value]", given).items())))  # type: ignore[no-any-return]
 
     def progress(self, details: object) -> Value:
         """Return `data` for a heartbeat. It travels inside failures, where only a tag admits floats."""
@@ -132,19 +145,25 @@ class Values:
         return read(given[name], kind, f"input.{name}")
 
     # -------------------------------------------------------------- comparing
-    def arguments(self, given: list[Any]) -> tuple[Value, Value]:
+    def arguments(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
         """Return what a call's arguments are compared by: without the fields that hold defaults, and with them.
 
         The second is None if there are no such fields.
         """
-        stored = _guarded("", _fingerprint, given)
+        if not kwargs and all(map(_is_plain, args)):
+            return [args, {}], None  # type: ignore[list-item]
+        stored = [_guarded("args", _fingerprint, [*args]), _guarded("kwargs", _fingerprint, kwargs)]
         left_out: list[object] = []
-        return essence(stored, whole=True, left_out=left_out), (
-            essence(stored, 0, whole=True) if left_out else None
-        )
+        given = essence(stored, whole=True, left_out=left_out)
+        return given, essence(stored, 0, whole=True) if left_out else None
 
-    def earlier_forms(self, stored: Value, source: object, excess: int) -> Iterator[Value]:
-        """Yield what the `arguments` of ``source`` were before its classes got fields of ``excess`` bytes."""
+    def earlier_forms(
+        self,
+        args: Sequence[object],
+        kwargs: dict[str, object],
+        excess: int,
+    ) -> Iterator[Value]:
+        """Yield what `arguments` may have been before their classes got fields that take ``excess`` bytes."""
         return iter(())  # Such fields are not in them.
 
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
@@ -154,7 +173,13 @@ class Values:
 
 EXACT_VALUES: Final = Values()
 
-_ALWAYS_PLAIN: Final = frozenset({type(None), bool, bytes})
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value is its own stored form, so that there is nothing to write and to compare."""
+    kind = type(value)
+    if kind is int:
+        return bool(INT_MIN <= value <= INT_MAX)
+    return bool(value.isascii()) if kind is str else kind in AS_STORED
 
 
 def result_as(stored: Value, kind: Any = Any) -> Any:
@@ -176,8 +201,6 @@ def _guarded(at: str, function: Callable[..., Any], *arguments: Any) -> Any:
 def _admitted(value: Any, kind: Any) -> tuple[Any, Any]:
     """Write a value, read it back and compare; return its stored form and what comes back."""
     stored, read = _write(value), reader_of(kind)
-    if stored is value and type(value) is kind:
-        return stored, value
     try:
         back = read(stored, ENTERING | STRICT)
     except Unfit:
@@ -284,7 +307,7 @@ def _is_equal(value: Any, back: Any) -> bool:
         return bool(value == back)
     if kind in (float, set, frozenset) or (kind is not type(back) and isinstance(value, _RAW)):
         return layout_of(kind) is None
-    if kind is type(back) and kind.__eq__ is object.__eq__:
+    if kind is type(back) and not _has_equality(kind):
         # It has no equality of its own, so only its form can tell.
         custom = custom_of(kind)
         return custom is None or agree(_fingerprint(value), _fingerprint(back))
@@ -292,6 +315,10 @@ def _is_equal(value: Any, back: Any) -> bool:
         return bool(value == back)
     except (ValueError, TypeError):  # Arrays compare item by item.
         return kind is type(back) and agree(_fingerprint(value), _fingerprint(back))
+
+
+def _has_equality(kind: Any) -> bool:
+    return kind.__eq__ is not object.__eq__
 
 
 def _verify(value: Any, stored: Any) -> None:
@@ -306,9 +333,7 @@ def _verify(value: Any, stored: Any) -> None:
         theirs = layout.attributes(back)
         for name, item in layout.attributes(value).items():
             its = theirs.get(name, _compare)
-            if type(item) is not type(its) or (
-                type(item).__eq__ is not object.__eq__ and item != its
-            ):
+            if type(item) is not type(its) or (_has_equality(type(item)) and item != its):
                 raise Unfit("this attribute cannot be stored, and is not made again", f".{name}")
 
 

@@ -185,7 +185,7 @@ class _Struct(Layout):
         """A subclass without ``__post_init__``: msgspec has no way to make a struct that skips it."""
         return type(self.kind)(self.name, (self.kind,), {"__post_init__": lambda _: None})
 
-    def build(  # type: ignore[override]
+    def build(
         self, fields: dict[str, Any], _unset: Any, _extras: Any, attributes: Mapping[str, Any]
     ) -> Any:
         if hasattr(self.kind, "__post_init__"):

@@ -19,7 +19,7 @@ from enum import Enum
 from itertools import zip_longest
 from math import isfinite
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, cast
 
 import msgspec
 
@@ -83,7 +83,7 @@ _ATOMS: Final = frozenset(
 _SEQUENCES: Final[dict[str, Any]] = {
     "$tuple": tuple, "$set": set, "$frozenset": frozenset, "$deque": deque,
 }  # fmt: skip
-_ABSTRACT: Final = {
+_ABSTRACT: Final[dict[Any, Any]] = {
     abc.Sequence: list, abc.MutableSequence: list, abc.Collection: list, abc.Iterable: list,
     abc.Set: set, abc.MutableSet: set, abc.Mapping: dict, abc.MutableMapping: dict,
 }  # fmt: skip
@@ -119,8 +119,12 @@ def _reader(kind: Any) -> Reader:
         return _literal(kind, parts)
     if (behind := raw.behind(kind)) is not kind:
         return _later(behind)
-    if not isinstance(outer, type):
+    if not inspect.isclass(outer):
         return _other(kind)
+    return _class_reader(kind, outer, parts)
+
+
+def _class_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
     if outer in _ATOMS:
         return _atom(outer)
     if custom_of(outer) is not None:
@@ -161,7 +165,9 @@ def untyped(value: Any, mode: int = 0) -> Any:
     if kind is TaggedMap:
         return _rebuilt(value, _pairs(value, untyped, untyped, mode))
     if kind is TaggedList:
-        return _collected(_SEQUENCES.get(value.tag, list), _each(untyped, value, mode), value)
+        return _collected(
+            _SEQUENCES.get(value.tag, list), _each(untyped, cast("list[Any]", value), mode), value
+        )
     try:
         return _BUILTINS[value.tag](value)
     except (KeyError, ValueError, TypeError, ArithmeticError):
@@ -318,7 +324,7 @@ def _text(kind: Any) -> Reader:
 
 
 def _subclass_names(kind: type) -> set[str]:
-    found = kind.__subclasses__()
+    found: list[type] = kind.__subclasses__()
     return {each.__name__ for each in found}.union(*map(_subclass_names, found))
 
 
@@ -462,7 +468,8 @@ def _union(kind: Any, parts: tuple[Any, ...]) -> Reader:
 
 def _one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mode: int) -> Any:
     """Return a value as the member of a union that it fits; an object has to fit exactly one."""
-    name, found = outer_tag(value)[1:], []
+    name = outer_tag(value)[1:]
+    found: list[Any] = []
     refusal = _mismatch(value, kind)
     for part, reader in zip(others, readers, strict=True):
         if name and type_text(part).partition("[")[0] == name:

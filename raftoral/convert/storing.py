@@ -32,6 +32,7 @@ from raftoral.tagged import (
     MEMBER,
     MOMENT,
     NUMBER,
+    RECORD,
     SPAN,
     UNDECLARED,
     UNSET,
@@ -68,6 +69,14 @@ def holds_objects(stored: Any) -> bool:
     if isinstance(stored, dict):
         return any(map(holds_objects, stored.values()))
     return isinstance(stored, list) and any(map(holds_objects, stored))
+
+
+def is_from_elsewhere(stored: Any) -> bool:
+    """Return whether a stored value has an object that another process wrote, so that only that can dump it."""
+    if isinstance(stored, Tagged) and stored.tag[:1] == RECORD:
+        return stored.source is None
+    items = stored.values() if isinstance(stored, dict) else stored
+    return isinstance(stored, (dict, list)) and any(map(is_from_elsewhere, items))
 
 
 class Writer:

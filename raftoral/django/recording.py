@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.codec import pack
-from raftoral.convert import to_plain
+from raftoral.convert import EXACT_VALUES
 from raftoral.django import project
 from raftoral.errors import UsageError
 from raftoral.machines.runs import check_run_id
@@ -49,7 +49,7 @@ def checked(workflow: Any, input: Any, id: str | None, version: int | None = Non
     code = workflow if isinstance(workflow, Workflow) else registered(workflow, version)
     name = workflow if code is None else code.name
     given = {} if input is None else input
-    plain: Any = to_plain(given) if code is None else python_input(code, given)
+    plain: Any = EXACT_VALUES.data(given) if code is None else python_input(code, given)
     pack(plain, floats=True)
     run_id = f"{name}-{os.urandom(12).hex()}" if id is None else id
     return Start(name, plain if code is None else python_arguments(code, plain), _run_id(run_id))

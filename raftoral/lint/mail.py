@@ -16,12 +16,12 @@ from raftoral.lint.uses import made_by_decorator
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update"}
+_NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update", "Callback": "callback"}
 
 
 @dataclass(frozen=True, slots=True)
 class Taking:
-    """One place that takes a signal or an update; name and type are expressions of ``function``."""
+    """One place that takes a signal, an update or the value of a callback; name and type are expressions of ``function``."""
 
     noun: str
     name: ast.expr | None
@@ -58,7 +58,12 @@ class Mail:
         named = {one.arg: one.value for one in node.keywords}
         if effect in _NOUNS:
             given = dict(zip(("name", "kind"), node.args, strict=False)) | named
-            taking = Taking(_NOUNS[effect], given.get("name"), given.get("kind"), names.function)
+            taking = Taking(
+                _NOUNS[effect],
+                given.get("name", given.get("key")),
+                given.get("kind"),
+                names.function,
+            )
             self.takings.append(taking)
         elif effect == "ForEach":
             self.complete &= len(node.args) > 2 and _is_read(node.args[2], names)

@@ -65,6 +65,12 @@ def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
     return known.keys if bare(known.call) == bare(call) else known.other
 
 
+def call_of(reader: Reader, run: Run, path: str) -> bytes:
+    """Return what a step asked for before the run was retried; empty if it did not."""
+    known = None if run.keys == run.generation else _find(reader, run.id, path)
+    return b"" if known is None else known.call
+
+
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     """Return the event that has answered a step before the run was retried; empty if none holds."""
     if run.keys == run.generation:

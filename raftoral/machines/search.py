@@ -1,6 +1,6 @@
 """The cells of a run that lists may ask for: their last values, and the lists of equal ones.
 
-A value counts by its bytes: True is not 1. One that is too large is not searched; the group warns
+A value counts by the bytes of its plain data: True is not 1. One that is too large is not searched; the group warns
 of it (`Warned`).
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import bare, pack
+from raftoral.codec import bare, pack, untagged
 from raftoral.errors import LimitExceeded, UsageError
 from raftoral.machines import layout
 from raftoral.machines.events import Warned
@@ -38,7 +38,7 @@ def check_names(names: list[str]) -> None:
 
 def put(step: Step, run: Run, path: str, value: Value) -> None:
     """Note the new value of a cell that is searched."""
-    data = pack(value, floats=True, bytes_max=EVENT_BYTES_MAX)
+    data = untagged(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
     _drop(step.txn, run, path)
     if len(data) > VALUE_BYTES_MAX:
         text = (

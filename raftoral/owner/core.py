@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
 
+from raftoral.convert import result_as
 from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
 from raftoral.machines import again, callbacks, owners, queued, runs
@@ -36,6 +37,7 @@ from raftoral.replay.history import (
     is_inside,
 )
 from raftoral.replay.memory import Memory
+from raftoral.replay.packing import is_same_call
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -951,9 +953,8 @@ class RunOwner:
         """Return what the attempt that ``wait`` asks for may know about itself."""
         run, options = self.run, wait.effect.options
         path, before = options.outcome_of or (wait.path, 0)
-        attempt, last = before + wait.attempt, wait.last_heartbeat
-        call = wait.call if self.opened is None else self.opened.call(wait.call)
-        keys = again.keys_of(self._around.reader, run, path, call)
+        attempt, last = before + wait.attempt, result_as(wait.last_heartbeat)
+        keys = again.keys_of(self._around.reader, run, path, self._known_as(path, wait.call, wait))
         return ActivityContext(
             run.id,
             keys,
@@ -966,6 +967,19 @@ class RunOwner:
             memory=self._memory(wait),
             rules=wait.rules,
         )
+
+    def _known_as(self, path: str, call: bytes, wait: Wait | None) -> bytes:
+        """Return what the group knows a call by. Its models may have changed before the run was retried."""
+        if self.opened is not None:
+            return self.opened.call(call)
+        known = again.call_of(self._around.reader, self.run, path)
+        if (
+            known
+            and isinstance(wait, ComputeWait)
+            and is_same_call(wait.effect, call, known, wait.rules)
+        ):
+            return known
+        return call
 
     def _memory(self, wait: ComputeWait) -> Memory:
         """Return the parts of a step that are settled, also those from before a retry of the run."""
@@ -983,7 +997,9 @@ class RunOwner:
 
     def answered(self, path: str, call: bytes) -> Event | None:
         """Return how the step was answered before the run was retried; None if that does not hold."""
-        call = call if self.opened is None else self.opened.call(call)
+        call = self._known_as(
+            path, call, None if self.replay is None else self.replay.waits.get(path)
+        )
         data = again.answer_of(self._around.reader, self.run, path, call)
         if data and self.opened is not None:
             data = self.opened.event(data)

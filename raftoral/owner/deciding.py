@@ -9,8 +9,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
-from raftoral.convert import fits, from_plain, to_plain
-from raftoral.errors import RaftoralError, WorkflowFailed
+from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
 from raftoral.ids import Millis
 from raftoral.replay.effects import Now, Random, Uuid
 from raftoral.replay.effects.sagas import DONE
@@ -354,9 +353,10 @@ def _when(due: Millis, facts: Facts, event: Event) -> Decision:
 def _signal(wait: SignalWait, facts: Facts) -> Decision:
     mail = facts.signal(wait.effect.name)
     if mail is not None:
-        misfit = fits(wait.effect.kind, mail[1])
-        if misfit is not None:
-            return SetAside(mail[0], misfit)
+        try:
+            wait.rules.values.taken(mail[1], wait.effect.kind)
+        except UsageError as misfit:
+            return SetAside(mail[0], str(misfit))
         return Settle(SignalReceived(wait.path, *mail), takes=True)
     if wait.due is None:
         return _timer(wait.path, timer_due(wait.effect, facts.now()))
@@ -381,9 +381,10 @@ def _update(wait: UpdateWait, facts: Facts) -> Decision:
 def _answered(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     """Return whether the handler takes a request, and its answer or its failure as stored."""
     handler: Callable[[Any], Any] | None = wait.effect.handler
+    values = wait.rules.values
     try:
-        given = from_plain(value, wait.effect.kind)
-        answer: Any = None if handler is None else to_plain(Context().run(handler, given))
+        given = values.taken(value, wait.effect.kind)
+        answer = None if handler is None else values.data(Context().run(handler, given))
     except (Exception, SystemExit) as error:
         return False, failure_of(error)
     return True, answer

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import to_plain
+from raftoral.convert import EARLIER_VALUES, result_as
 from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery
 from raftoral.lang import compile as language
 from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, changes, python_definition
-from raftoral.registry.python import python_input, start_python
+from raftoral.registry.python import check_started, python_input, start_python
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.failures import failure_of
+from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -136,20 +137,28 @@ class Loader:
             return language.decode_result(definition.ir, activity, value)
         return value
 
-    def checked_mail(self, definition: Definition, noun: str, name: str, payload: object) -> Value:
-        """Return the payload of a ``signal`` or an ``update`` as it is stored.
+    def checked_mail(
+        self, definition: Definition, noun: str, name: str, payload: object, rules: Rules = CURRENT
+    ) -> Value:
+        """Return the payload of a ``signal``, an ``update`` or a ``callback`` as a run with these rules stores it.
 
         `InvalidInput` if the workflow takes none of that name, or if it does not fit the declared
         type. `UnknownDefinition` if this node does not have the workflow's code.
         """
-        plain = to_plain(payload)
         if definition.kind == "rwf":
-            return language.decode_mail(definition.ir, noun, name, plain)
+            plain = EARLIER_VALUES.data(payload)
+            return (
+                plain
+                if noun == "callback"
+                else language.decode_mail(definition.ir, noun, name, plain)
+            )
         workflow = self._python(definition)
         mailboxes = self._registry.mailboxes[workflow.name, workflow.version]
-        return mailboxes.checked(noun, name, plain)  # type: ignore[arg-type]
+        return mailboxes.checked(noun, name, payload, rules.values)
 
-    def answer(self, definition: Definition, query: str, cells: Mapping[str, Value]) -> Value:
+    def answer(
+        self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT
+    ) -> Value:
         """Return what a query of ``definition`` makes of a run's committed cells, by path.
 
         `UnknownQuery` names those that there are; an error inside the query is a `QueryFailed`.
@@ -162,25 +171,34 @@ class Loader:
             known = f"there are: {', '.join(sorted(queries))}" if queries else "it has none"
             raise UnknownQuery(f"{definition} has no query {query!r:.60}; {known}")
         try:
-            return to_plain(queries[query](cells))  # type: ignore[return-value]
+            values = rules.values if definition.kind == "python" else EARLIER_VALUES
+            shown = {path: result_as(value) for path, value in cells.items()}
+            return values.data(queries[query](shown))
         except (Exception, SystemExit) as error:
             kind, message, _ = failure_of(error)
             raise QueryFailed(f"query {query} of {definition} failed: {kind!s}").quoting(
                 str(message)
             ) from error
 
-    def checked_input(self, definition: Definition, given: object) -> Value:
+    def checked_input(self, definition: Definition, given: object, rules: Rules = CURRENT) -> Value:
         """Return a run's input as it is stored: a map from parameter to value.
 
         ``given`` may be a map of names or a list of positional values. Checked against the declared
         types where this node knows them; `InvalidInput` names the place.
         """
         if definition.kind == "rwf":
-            return language.decode_input(definition.ir, to_plain(given))
+            return language.decode_input(definition.ir, EARLIER_VALUES.data(given))
         workflow = self.own(definition.name, definition.version)
         if workflow is not None:
-            return python_input(workflow, given)
-        return to_plain(_named(definition, given))  # type: ignore[return-value]
+            return python_input(workflow, given, rules)
+        return rules.values.unchecked(rules.values.input(_named(definition, given)))
+
+    def check_started(self, definition: Definition, started: RunStarted) -> None:
+        """Raise `InvalidInput` unless ``definition`` takes the stored input of a run."""
+        if definition.kind == "rwf":
+            self.checked_input(definition, started.input)
+        elif (workflow := self.own(definition.name, definition.version)) is not None:
+            check_started(workflow, started)
 
     def search(self, definition: Definition) -> list[str]:
         """Return the names of the cells that runs of ``definition`` are listed by."""

@@ -13,16 +13,20 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.convert import fits, relaxed, shape
+from raftoral.convert import shape
 from raftoral.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from raftoral.convert import Values
     from raftoral.lint.mail import Mail
     from raftoral.lint.modules import Function
     from raftoral.replay.effects import Workflow
     from raftoral.values import Value
 
-_UNKNOWN: Final = object()
+_UNKNOWN: Final = object
+"""Stands for a type that the text does not show."""
+_COMPUTED: Final = ""
+"""Stands for the key of a callback that the text does not show."""
 
 
 class Boxes(NamedTuple):
@@ -40,31 +44,28 @@ class Mailboxes:
         self._found = found
         self._boxes: dict[str, Boxes] = {}
 
-    def checked(self, noun: str, name: str, payload: Value) -> Value:
-        """Return the payload of a signal or an update (``noun``) as it is stored.
+    def checked(self, noun: str, name: str, payload: object, values: Values) -> Value:
+        """Return the payload of a signal, an update or a callback (``noun``) as it is stored.
 
-        `InvalidInput` says what was expected. A name of which nothing is known takes anything.
+        `InvalidInput` says what was expected. Where the type is not known, the run checks it later.
         """
         kinds, complete = self.boxes(noun)
-        if name not in kinds and complete:
+        if noun == "callback":
+            # Its key may be computed, so it may be any of those too.
+            wanted = [*kinds.get(name, ()), *kinds.get(_COMPUTED, ())]
+        elif name not in kinds and complete:
             from raftoral.lang.boundary import unknown_mail
 
             raise unknown_mail(noun, name, self._workflow.name, kinds)
-        wanted = kinds.get(name, [Any])
-        # As it is, if it can be: a text that also names a duration stays a text.
-        if any(fits(kind, payload) is None for kind in wanted):
-            return payload
-        why: str | None = None
-        for kind in wanted:
-            try:
-                value: Value = relaxed(payload, kind, f"{noun} {name}")
-                why = fits(kind, value, f"{noun} {name}")
-            except InvalidInput as error:
-                why = str(error)
-            if why is None:
-                return value
-        takes = " or ".join(shape(kind) for kind in wanted)
-        raise InvalidInput(f"{why}; workflow {self._workflow.name} takes {takes}")
+        else:
+            wanted = kinds.get(name, [])
+        if not wanted or _UNKNOWN in wanted:
+            return values.data(payload, f"{noun} {name}")
+        try:
+            return values.payload(payload, wanted, f"{noun} {name}")
+        except InvalidInput as error:
+            takes = " or ".join(shape(kind) for kind in wanted)
+            raise InvalidInput(f"{error}; workflow {self._workflow.name} takes {takes}") from None
 
     def boxes(self, noun: str) -> Boxes:
         """Return the names of the signals or updates (``noun``), with their types."""
@@ -80,14 +81,16 @@ class Mailboxes:
             if taking.noun != noun:
                 continue
             name = self._value(taking.name, taking.function)
+            if noun == "callback" and not isinstance(name, str):
+                name = noun if taking.name is None or name is None else _COMPUTED
             if isinstance(name, str):
                 kind = Any if taking.kind is None else self._value(taking.kind, taking.function)
                 known = kinds.setdefault(name, [])
                 if kind not in known:
-                    known.append(Any if kind is _UNKNOWN else kind)
+                    known.append(kind)
             else:
                 complete = False
-        said = self._workflow.mail[noun]
+        said = self._workflow.mail.get(noun)
         if said is None:
             return Boxes(kinds, complete)
         return Boxes(kinds | {name: [kind] for name, kind in said.items()}, complete=True)

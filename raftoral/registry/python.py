@@ -7,15 +7,16 @@ from pathlib import Path
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import from_plain, relaxed, to_plain
-from raftoral.convert.hints import EACH_ALONE, Hints
+from raftoral.convert.hints import has_fields, parts_of
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
 from raftoral.registry.guard import guarded
 from raftoral.replay.failures import failure_of
-from raftoral.replay.rules import rules_of
+from raftoral.replay.rules import CURRENT, Rules, rules_of
+from raftoral.tagged import RECORD, outer_tag
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Mapping, Sequence
+    from inspect import BoundArguments
 
     from raftoral.replay.effects import Effect, Workflow
     from raftoral.replay.history import RunStarted
@@ -31,11 +32,17 @@ class PythonBody:
     generator: Generator[Effect[Any], Any, Any]
     workflow: Workflow[Any, Any]
     floats: bool = False
-    hints: Hints = EACH_ALONE
+    rules: Rules = CURRENT
+    is_python = True
+
+    @property
+    def returns(self) -> Any:
+        """The type that the workflow declares for its result."""
+        return self.rules.hints.flow_result(self.workflow.function)
 
     def new_input(self, given: object) -> Value:
         """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
-        return python_input(self.workflow, given, self.hints)
+        return python_input(self.workflow, given, self.rules)
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
         """Return what is wrong, with the innermost line of the user's own code."""
@@ -75,25 +82,35 @@ class PythonBody:
 
 def start_python(workflow: Workflow[Any, Any], started: RunStarted) -> PythonBody:
     """Return the started generator of one run; its code runs guarded, see `registry.guard`."""
-    hints = rules_of(started.rules).hints
-    generator = guarded(workflow.function)(**python_arguments(workflow, started.input, hints))
-    floats = hints.mentions_float(hints.of(workflow.function).get("return", None))
-    return PythonBody(generator, workflow, floats, hints)
+    rules = rules_of(started.rules)
+    generator = guarded(workflow.function)(**python_arguments(workflow, started.input, rules))
+    floats = rules.values.allows_floats(rules.hints.of(workflow.function).get("return", Any))
+    return PythonBody(generator, workflow, floats, rules)
 
 
-def python_input(workflow: Workflow[Any, Any], given: object, hints: Hints = EACH_ALONE) -> Value:
+def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CURRENT) -> Value:
     """Return a run's input as it is stored, checked against the types the workflow declares."""
-    named = _bind(workflow, given)
-    kinds = hints.of(workflow.function)
-    plain: dict[str, Any] = {}
-    for name, value in named.items():
-        kind, at = kinds.get(name, Any), f"input.{name}"
-        plain[name] = to_plain(relaxed(to_plain(value), kind, at))  # type: ignore[arg-type]
-        from_plain(plain[name], kind, at)
-    return plain
+    kinds = rules.hints.of(workflow.function)
+    if outer_tag(given)[:1] == RECORD:
+        # An object is the only argument if the workflow takes one; else its fields are the arguments.
+        first, *more = [*workflow.signature.parameters] or [""]
+        takes_one = not more and any(map(has_fields, parts_of(kinds.get(first, Any), lambda _: {})))
+        given = [given] if takes_one else rules.values.fields(given)
+    bound = _bind(workflow, given)
+    bound.apply_defaults()
+    return {
+        name: rules.values.stored(value, kinds.get(name, Any), f"input.{name}")
+        for name, value in bound.arguments.items()
+    }
 
 
-def _bind(workflow: Workflow[Any, Any], given: object) -> Mapping[str, object]:
+def check_started(workflow: Workflow[Any, Any], started: RunStarted) -> None:
+    """Raise `InvalidInput` unless a workflow takes the stored input of a run."""
+    _bind(workflow, started.input)
+    python_arguments(workflow, started.input, rules_of(started.rules))
+
+
+def _bind(workflow: Workflow[Any, Any], given: object) -> BoundArguments:
     try:
         if isinstance(given, dict):
             bound = workflow.signature.bind(**given)
@@ -106,18 +123,17 @@ def _bind(workflow: Workflow[Any, Any], given: object) -> Mapping[str, object]:
         raise InvalidInput(
             f"the input does not fit {workflow.name}({parameters}): {error}"
         ) from None
-    bound.apply_defaults()
-    return bound.arguments
+    return bound
 
 
 def python_arguments(
-    workflow: Workflow[Any, Any], stored: Value, hints: Hints = EACH_ALONE
+    workflow: Workflow[Any, Any], stored: Value, rules: Rules = CURRENT
 ) -> dict[str, Any]:
     """Return the keyword arguments of a run, by the types that the workflow declares."""
     if not isinstance(stored, dict):
         raise UsageError(f"the input of {workflow.name} is no map")
-    kinds = hints.of(workflow.function)
-    return {name: from_plain(value, kinds.get(name, Any)) for name, value in stored.items()}
+    kinds = rules.hints.of(workflow.function)
+    return {name: rules.values.argument(stored, name, kinds.get(name, Any)) for name in stored}
 
 
 def as_input(args: Sequence[object], kwargs: Mapping[str, object]) -> object:

@@ -11,7 +11,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
-from raftoral.convert import from_plain, to_plain
+from raftoral.convert import Unreadable, holds_objects
 from raftoral.errors import (
     Cancelled,
     LimitExceeded,
@@ -59,7 +59,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.joins import Branch, Join, check_size
 from raftoral.replay.outbox import Outbox
-from raftoral.replay.packing import call_bytes, end_bytes, failed_bytes, set_bytes
+from raftoral.replay.packing import UnreadableValue, call_bytes, end_bytes, failed_bytes, set_bytes
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.text import short
 from raftoral.replay.waits import (
@@ -107,6 +107,16 @@ class Body(Protocol):
     @property
     def floats(self) -> bool:
         """Whether the workflow declares that its result holds floats."""
+        ...
+
+    @property
+    def is_python(self) -> bool:
+        """Whether Python's types describe its values; else the language's own do."""
+        ...
+
+    @property
+    def returns(self) -> Any:
+        """The Python type that it declares for its result."""
         ...
 
     def variables(self, generator: Any = None) -> dict[str, object]:
@@ -187,10 +197,26 @@ class Advancing:
         branch.blocked = None
         self._ready.append((branch, error, None))
 
-    def _answer(self, branch: Branch, stored: Value, kind: Any) -> None:
-        """Have the branch go on with a stored value as the type ``kind``."""
+    def _read(self, event: Any, kind: Any) -> Any:
+        """Return the value of an event as the type ``kind``.
+
+        A callback may have been completed where its type was not known. Plain data that does not fit is
+        then the fault of its sender, and the workflow gets the error.
+        """
+        if type(event) is CallbackEnded and not holds_objects(event.value):
+            return self.rules.values.taken(event.value, kind)
         try:
-            value = from_plain(stored, kind)
+            return self.rules.values.read(event.value, kind)
+        except Unreadable as error:
+            what = f"the stored value of step `{event.path}`"
+            raise UnreadableValue(self.run_id, self._ahead.position, what, str(error)) from None
+
+    def _answer(self, branch: Branch, event: Any, kind: Any) -> None:
+        """Have the branch go on with the value of an event as the type ``kind``."""
+        try:
+            value = self._read(event, kind)
+        except UnreadableValue:
+            raise
         except Exception as error:
             self._throw(branch, error)
         else:
@@ -268,8 +294,8 @@ class Advancing:
             data = failed_bytes(error, explained=self.rules.explains_failures)
         else:
             assert self.body is not None
-            data = end_bytes(value, floats=self.body.floats)
-        self._yield(branch, "", data)
+            data = end_bytes(value, self.body.returns, self.rules, floats=self.body.floats)
+        self._yield(branch, "", data, value)
         self._over()
 
     def _over(self) -> None:
@@ -329,7 +355,7 @@ class Advancing:
             case Compute(key=key):
                 if effect.options.undo is not None and branch.scopes.undo is None:
                     raise UsageError(f"{effect!r} has a compensation, but no `Saga` is around it")
-                call = call_bytes(effect)
+                call = call_bytes(effect, self.rules)
                 path = self._path(branch, key, "compute")
                 sought = effect.options.outcome_of
                 parts = {} if sought is None else dict(self._doubted.get(sought[0], {}))
@@ -345,9 +371,11 @@ class Advancing:
             case Sleep(_, key) | SleepUntil(_, key):
                 wait = TimerWait(self._path(branch, key, "sleep"), effect)
             case ReceiveSignal():
-                wait = SignalWait(self._path(branch, effect.key, effect.name), effect)
+                wait = SignalWait(
+                    self._path(branch, effect.key, effect.name), effect, rules=self.rules
+                )
             case Update():
-                wait = UpdateWait(self._path(branch, effect.key, effect.name), effect)
+                wait = UpdateWait(self._path(branch, effect.key, effect.name), effect, self.rules)
             case Now(key) | Random(_, key) | Uuid(key):
                 kind = type(effect).__name__.lower()
                 wait = NoteWait(self._path(branch, key, kind), effect)
@@ -399,7 +427,12 @@ class Advancing:
         path = self._path(branch, effect.key)
         if kind is None and type(effect.value) is float:
             kind = object  # A float is stored only where the code says so.
-        cell: Cell[Any] = Cell(path, effect.value, type(effect.value) if kind is None else kind)
+        cell: Cell[Any] = Cell(
+            path,
+            effect.value,
+            type(effect.value) if kind is None else kind,
+            declared=kind is not None,
+        )
         self._owners[path] = branch
         try:
             self._set_cell(branch, cell, effect.value)
@@ -416,8 +449,8 @@ class Advancing:
                 f"checkpoint `{cell.path}` belongs to another branch; give the result back and set "
                 "it there"
             )
-        data, stored = set_bytes(cell, value)
-        recorded = self._emit(branch, cell.path, data)
+        data, stored = set_bytes(cell, value, self.rules)
+        recorded = self._emit(branch, cell.path, data, value)
         if recorded:
             self.committed[cell.path] = data
         if self._lockstep and not recorded:
@@ -425,13 +458,13 @@ class Advancing:
         else:
             cell.value = stored
 
-    def _emit(self, branch: Branch, path: str, data: bytes) -> bool:
+    def _emit(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
         """Yield an event, unless the code runs ahead without bound; see `Outbox.put`."""
         self._ahead.check_room(len(data))
-        return self._yield(branch, path, data)
+        return self._yield(branch, path, data, source)
 
-    def _yield(self, branch: Branch, path: str, data: bytes) -> bool:
-        recorded = self._ahead.put(branch, data, lambda: self.where(branch))
+    def _yield(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
+        recorded = self._ahead.put(branch, data, lambda: self.where(branch), source)
         if not recorded and path:
             self._owners[path] = branch
         return recorded
@@ -456,18 +489,20 @@ class Advancing:
     ) -> str:
         assert self.started is not None
         child = self._children.get(path) or f"{self.run_id}/{self.started.generation}/{path}"
-        given: Any = to_plain(effect.given)
+        given = self.rules.values.input(effect.given)
         detached = isinstance(effect, StartWorkflow)
         asked = ChildRequested(
             path, child, effect.name, effect.version, given, effect.closing, detached
         )
-        self._emit(branch, path, encode(asked, floats=True))
+        self._emit(branch, path, encode(asked, floats=True), effect.given)
         return child
 
     def _await_callback(self, branch: Branch, path: str, kind: Any) -> object:
         arrived = self._arrived.get(path)
         if arrived is not None:
-            return _unpacked(arrived, kind)
+            if not arrived.ok:
+                raise as_error(arrived.value)
+            return self._read(arrived, kind)
         branch.blocked = self.waits[path]
         self._owners[path] = branch
         self._callers.setdefault(path, {})[branch] = None
@@ -490,7 +525,7 @@ class Advancing:
         assert self.body is not None
         given = self.body.new_input(effect.given)
         last = ContinuedAsNew(given, effect.newest)
-        self._yield(branch, "", encode(last, floats=True))  # It ends this history.
+        self._yield(branch, "", encode(last, floats=True), effect.given)  # It ends this history.
         self.restarting = True
         self._over()
         return None
@@ -712,9 +747,3 @@ def _failing(error: Exception) -> Generator[Effect[Any], Any, Any]:
     """Return a branch that fails as it begins."""
     yield from ()
     raise error
-
-
-def _unpacked(arrived: ChildEnded | CallbackEnded, kind: Any) -> object:
-    if not arrived.ok:
-        raise as_error(arrived.value)
-    return from_plain(arrived.value, kind)

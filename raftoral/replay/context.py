@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftoral.codec import VALUE_DEPTH_MAX, pack, pack_value, unpack
-from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, LimitExceeded, UsageError
 from raftoral.replay.history import PARTS_TO_REDO
 from raftoral.replay.memory import Memory
@@ -112,7 +111,7 @@ class ActivityContext:
         most. ``details`` is any value that can be stored, up to 16 KiB, else `InvalidInput` or
         `LimitExceeded`; None keeps the ones before.
         """
-        plain: Any = to_plain(details)
+        plain = self.rules.values.progress(details)
         packed = b""
         if plain is not None:
             packed = pack(plain, bytes_max=DETAILS_BYTES_MAX, depth_max=DETAILS_DEPTH_MAX)

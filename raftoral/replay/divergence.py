@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
 from raftoral.replay.history import decode
+from raftoral.replay.packing import UnreadableValue
 from raftoral.replay.steps import (
     CLOSED,
     END,
@@ -80,7 +81,10 @@ class Divergence:
 def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence | None:
     """Return why the code does not repeat ``history``; None if it does, as far as that goes."""
     events = [decode(data) for data in history]
-    yielded, ended = yielded_steps(run_id, begin, history)
+    try:
+        yielded, ended = yielded_steps(run_id, begin, history)
+    except UnreadableValue:
+        return None  # No step differs, and the error itself says what does.
     return compare(recorded_steps(events), yielded, ended=ended)
 
 

@@ -22,7 +22,8 @@ from functools import partial
 from inspect import getgeneratorstate, isgenerator
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from raftoral.convert import from_plain
+from raftoral.codec import bare
+from raftoral.convert import Unreadable
 from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
 from raftoral.replay.advancing import Advancing, Begin, Body, Observer
@@ -70,8 +71,8 @@ from raftoral.replay.history import (
     parts_to_redo,
     too_long,
 )
-from raftoral.replay.packing import call_bytes
-from raftoral.replay.rules import rules_of
+from raftoral.replay.packing import UnreadableValue, call_bytes, is_same_call
+from raftoral.replay.rules import for_language, rules_of
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -159,6 +160,10 @@ class Replay(Advancing):
         """The first of `outbox`, and the line that the code yielded it at."""
         return self._ahead.oldest(None)
 
+    def repeats(self, recorded: bytes) -> bool:
+        """Return whether the first of `outbox` is that recorded event."""
+        return self._ahead.repeats(None, recorded, self.rules)
+
     def line_of(self, path: str) -> str:
         """Return ``file:line`` where the branch that waits at ``path`` stands; "" if unknown."""
         return self.where(self._owners.get(path))
@@ -180,7 +185,7 @@ class Replay(Advancing):
                 seen.add(id(undo))
                 for step in undo.entries:
                     found[step.path] = (
-                        call_bytes(step.compensation)
+                        call_bytes(step.compensation, self.rules)
                         if isinstance(step.compensation, Compute)
                         else b""
                     )
@@ -207,7 +212,7 @@ class Replay(Advancing):
         """Compare an event with the oldest one that the branch of its path has run ahead by."""
         path: str = getattr(event, "path", "")
         branch = self._owners.get(path) if path else self.root
-        if branch is None or not self._ahead.confirm(branch, data):
+        if branch is None or not self._ahead.confirm(branch, data, self.rules):
             raise self._divergence(event, branch)
         if isinstance(event, CellSet):
             self.committed[path] = data
@@ -230,9 +235,13 @@ class Replay(Advancing):
         self._ahead.passed(data)
         try:
             self.body = self._begin_body(event)
+        except Unreadable as error:
+            raise UnreadableValue(self.run_id, self.position, "its input", str(error)) from None
         except Exception as error:
             self._finish(self.root, None, error)
             return
+        if not self.body.is_python:
+            self.rules = for_language(self.rules)
         self.root.generator = self.body.generator
         self._resume(self.root, None)
         self._pump()
@@ -316,7 +325,7 @@ class Replay(Advancing):
             if branch.blocked is not wait:
                 continue
             if event.ok:
-                self._answer(branch, event.value, kind)
+                self._answer(branch, event, kind)
             else:
                 self._throw(branch, as_error(event.value))
         self._pump()
@@ -366,7 +375,7 @@ class Replay(Advancing):
         """Return whether this kind of answer belongs to what is waited for."""
         match event, wait:
             case ActivityEnded(_, call), ComputeWait():
-                return bool(call == wait.call)
+                return call == wait.call or is_same_call(wait.effect, wait.call, call, self.rules)
             case (
                 (AttemptFailed() | AttemptClaimed() | Remembered(), ComputeWait())
                 | (TimerStarted() | TimerFired(), TimerWait() | SignalWait())
@@ -418,7 +427,7 @@ class Replay(Advancing):
             case ActivityEnded(), ComputeWait():
                 self._computed(branch, wait, event)
             case SignalReceived() | UpdateAnswered(), SignalWait() | UpdateWait():
-                self._answer(branch, event.value, wait.effect.kind)
+                self._answer(branch, event, wait.effect.kind)
             case ValueRecorded(_, "now", int(at)), _:
                 self._resume(branch, instant_of(at))
             case ValueRecorded(), _:
@@ -450,9 +459,10 @@ class Replay(Advancing):
             return
         function = wait.effect.call.function
         try:
-            value = from_plain(
-                event.value, Any if function is None else self.rules.hints.result_type(function)
-            )
+            kind = Any if function is None else self.rules.hints.result_type(function)
+            value = self._read(event, kind)
+        except UnreadableValue:
+            raise
         except Exception as error:
             self._throw(branch, error)
             return
@@ -605,7 +615,7 @@ def undone_otherwise(old: Replay, new: Replay) -> str:
     """Return which completed step other code would undo in another way, or not at all; empty for none."""
     now = new.compensations()
     for path, call in old.compensations().items():
-        if now.get(path) != call:
+        if path not in now or bare(now[path]) != bare(call):
             how = "in another way" if path in now else "no more"
             return f"step `{path}` is done, and the new code would undo it {how}"
     return ""

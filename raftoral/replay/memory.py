@@ -31,7 +31,17 @@ class Memory:
     a majority has it. ``refusal`` says why no part can be settled now.
     """
 
-    __slots__ = ("_in_hand", "_known", "_named", "redo", "refusal", "settle", "tries", "under_way")
+    __slots__ = (
+        "_in_hand",
+        "_known",
+        "_named",
+        "redo",
+        "refusal",
+        "settle",
+        "tries",
+        "under_way",
+        "unreadable",
+    )
 
     def __init__(
         self,
@@ -43,6 +53,8 @@ class Memory:
         self.tries = tries
         """How many attempts there were since the last part was settled, this one included."""
         self.settle: Settling | None = None
+        self.unreadable = ""
+        """Why the code cannot read a settled part. If the attempt fails then, its run is parked instead."""
         self.redo: dict[str, None] = {}
         """The parts that the next attempt does again, if this one fails."""
         self.under_way: set[str] = set()

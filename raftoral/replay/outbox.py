@@ -18,18 +18,20 @@ from raftoral.replay.history import (
     decode,
     too_long,
 )
+from raftoral.replay.packing import is_same_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from raftoral.replay.joins import Branch
+    from raftoral.replay.rules import Rules
 
 
 class Outbox:
     """The yielded events that the history lacks, in their order; and how long the history is."""
 
     __slots__ = (
-        "_entries", "_lines", "_pushed", "_recorded", "_sequence", "heard", "position", "size",
+        "_entries", "_lines", "_pushed", "_recorded", "_sequence", "_sources", "heard", "position", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -39,6 +41,8 @@ class Outbox:
         self.size = 0
         self._entries: dict[int, bytes] = {}
         self._lines: dict[int, str] = {}
+        self._sources: dict[int, object] = {}
+        """What each event was made of."""
         self._sequence = 0
         self._recorded: Iterator[bytes] = iter(())
         self._pushed: bytes | None = None
@@ -77,7 +81,9 @@ class Outbox:
         ):
             raise as_error(too_long())
 
-    def put(self, branch: Branch, data: bytes, line: Callable[[], str]) -> bool:
+    def put(
+        self, branch: Branch, data: bytes, line: Callable[[], str], source: object = None
+    ) -> bool:
         """Take what ``branch`` yields; return whether the history has it already.
 
         ``line`` says where the code stands, for the report of a divergence.
@@ -91,7 +97,7 @@ class Outbox:
             self._pushed = recorded
         number = self._sequence = self._sequence + 1
         self._entries[number] = data
-        self._lines[number] = line()
+        self._lines[number], self._sources[number] = line(), source
         branch.outbox.append(number)
         return False
 
@@ -104,13 +110,24 @@ class Outbox:
         number = next(numbers, None)
         return None if number is None else (self._entries[number], self._lines[number])
 
-    def confirm(self, branch: Branch, data: bytes) -> bool:
+    def repeats(self, branch: Branch | None, data: bytes, rules: Rules) -> bool:
+        """Return whether ``data`` is the record of the `oldest` event."""
+        number = next(iter(self._entries if branch is None else branch.outbox), None)
+        if number is None:
+            return False
+        known = self._entries[number]
+        return (
+            known == data
+            or _same_failure(known, data)
+            or is_same_event(known, data, self._sources[number], rules)
+        )
+
+    def confirm(self, branch: Branch, data: bytes, rules: Rules) -> bool:
         """Drop the oldest event of ``branch`` if ``data`` is its record; return whether it is."""
-        known = self.oldest(branch)
-        if known is None or (known[0] != data and not _same_failure(known[0], data)):
+        if not self.repeats(branch, data, rules):
             return False
         number = branch.outbox.popleft()
-        del self._entries[number], self._lines[number]
+        del self._entries[number], self._lines[number], self._sources[number]
         self.position = Position(self.position + 1)
         return True
 
@@ -118,12 +135,13 @@ class Outbox:
         """Forget the newest event of ``branch`` that the history lacks: it is not to come."""
         number = branch.outbox.pop()
         self.size -= len(self._entries.pop(number))
-        del self._lines[number]
+        del self._lines[number], self._sources[number]
 
     def clear(self) -> None:
         """Forget everything yielded: the run is over by other means."""
         self._entries.clear()
         self._lines.clear()
+        self._sources.clear()
 
 
 def _same_failure(expected: bytes, recorded: bytes) -> bool:

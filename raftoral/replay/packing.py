@@ -3,68 +3,138 @@
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.codec import pack, pack_value, unpack
-from raftoral.convert import (
-    AS_STORED,
-    BARE,
-    check_declared,
-    copied,
-    from_plain,
-    mentions_float,
-    result_type,
-    takes_float,
-    to_plain,
-)
-from raftoral.errors import Cancelled, RaftoralError, WorkflowFailed
+from raftoral.codec import bare, pack, pack_value, unpack, unpack_trusted
+from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, WorkflowFailed
 from raftoral.replay.failures import ended_by
-from raftoral.replay.history import CALL_BYTES_MAX, CellSet, RunEnded, encode, without_secrets
+from raftoral.replay.history import (
+    CALL_BYTES_MAX,
+    CellSet,
+    ChildRequested,
+    ContinuedAsNew,
+    RunEnded,
+    decode,
+    encode,
+    without_secrets,
+)
+from raftoral.replay.rules import CURRENT, Rules
+from raftoral.tagged import outer_tag, tagged
+from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftoral.ids import Position, RunId
     from raftoral.replay.effects import Cell, Compute
     from raftoral.values import Value
 
+_CALL: Final = ("activity", "args", "kwargs")
+_WHOLE: Final = "="
+"""Before the digest of a call with all fields of its objects, in the tag of the activity's name."""
+_WHOLE_DIGITS: Final = 24
+_YIELDED_VALUES: Final[dict[type, str]] = {
+    CellSet: "value",
+    ChildRequested: "input",
+    ContinuedAsNew: "input",
+    RunEnded: "value",
+}
 
-def call_bytes(effect: Compute[Any]) -> bytes:
+
+class UnreadableValue(NonDeterminismError):
+    """The types that the code declares cannot hold a value of the history, so this code cannot follow the run."""
+
+    def __init__(self, run_id: RunId, position: Position, what: str, why: str) -> None:
+        super().__init__(run_id, position, what, why)
+        self.args = (
+            f"run {run_id}: {what} cannot be read: {why}. Restore the class, or give a new field a "
+            "constant default; any other change needs a new class and a new version",
+        )
+
+
+# ------------------------------------------------------------------ calls
+def call_bytes(effect: Compute[Any], rules: Rules = CURRENT) -> bytes:
     """Return the packed call of a compute; its arguments as a digest where they are long.
 
     Tokens are in it without their secrets: an exported history has no others, and needs the same digest.
+    Fields that hold their defaults are left out, so that adding one changes nothing. A second digest
+    has them, so that changing a default does not either.
     """
-    call = effect.call
-    args = [to_plain(arg) for arg in call.args]
-    kwargs = {name: to_plain(value) for name, value in call.kwargs}
-    floats = call.function is not None and takes_float(call.function)
-    data = without_secrets(
-        pack([call.activity, args, kwargs], floats=floats, names=("activity", "args", "kwargs"))
-    )
+    call, values = effect.call, rules.values
+    function = call.function
+    floats = values.allows_floats(Any) or function is None or rules.hints.takes_float(function)
+    given, whole = values.arguments(call.args, dict(call.kwargs))
+    name = call.activity
+    if whole is None:
+        return _recorded(name, _packed_call(name, given, floats=floats))
+    data = _packed_call(name, given, floats=floats)
+    digest = sha256(_packed_call(name, whole, floats=floats, bytes_max=INT_MAX)).hexdigest()
+    _, *rest = cast("list[Value]", unpack_trusted(_recorded(name, data)))
+    return pack([tagged(_WHOLE + digest[:_WHOLE_DIGITS], name), *rest], floats=True)
+
+
+def _packed_call(activity: str, arguments: Any, **options: Any) -> bytes:
+    return without_secrets(pack([activity, *arguments], names=_CALL, **options))
+
+
+def _recorded(activity: str, data: bytes) -> bytes:
     if len(data) <= CALL_BYTES_MAX:
         return data
-    return pack([call.activity, sha256(data).hexdigest(), len(data)])
+    return pack([activity, sha256(data).hexdigest(), len(data)])
 
 
-def set_bytes(cell: Cell[Any], value: object) -> tuple[bytes, object]:
-    """Return the `CellSet` of a cell's new value, and the value as it will be read back."""
-    plain: Any = to_plain(value)
-    data = encode(CellSet(cell.path, plain), floats=mentions_float(cell.kind))
-    stored = plain if type(plain) in AS_STORED else unpack(data)[2]  # type: ignore[index]
-    kind = cell.kind
-    if value is None:
-        return data, stored
-    if kind is type(None):
-        return data, copied(value)
-    stored = from_plain(stored, kind)
-    # No type says what an undeclared list holds, but its parts do.
-    return data, kind(copied(value)) if kind in BARE else stored
+def is_same_call(effect: Compute[Any], call: bytes, recorded: bytes, rules: Rules) -> bool:
+    """Return whether a compute, whose `call_bytes` are ``call``, is the recorded one, after a safe change of a model."""
+    if call == recorded or bare(call) == bare(recorded):
+        return True
+    (whole, size), (recorded_whole, recorded_size) = _summary(call), _summary(recorded)
+    if whole == recorded_whole:
+        return True
+    name, given = effect.call.activity, (effect.call.args, dict(effect.call.kwargs))
+    forms = rules.values.earlier_forms(*given, size - recorded_size)
+    return any(_recorded(name, _packed_call(name, each, floats=True)) == recorded for each in forms)
 
 
-def end_bytes(value: object, *, floats: bool) -> bytes:
-    """Return the end of a run that returned ``value``; a failed one if no history can hold it."""
+def _summary(call: bytes) -> tuple[str, int]:
+    """Return the digest of a recorded call with all its fields, and its size before it became a digest."""
     try:
-        result = cast("Value", to_plain(value))
-        return encode(RunEnded("completed", result), floats=floats)
+        fields = unpack_trusted(call)
+    except RaftoralError:
+        fields = None
+    match fields:
+        case [str(name), str(digest), int(size)]:
+            pass
+        case [str(name), *_]:
+            digest, size = sha256(call).hexdigest(), len(call)
+        case _:
+            return "", 0
+    return outer_tag(name).removeprefix(_WHOLE) or digest[:_WHOLE_DIGITS], size
+
+
+# ------------------------------------------------------------------ what the code yields
+def is_same_event(yielded: bytes, recorded: bytes, source: object, rules: Rules) -> bool:
+    """Return whether an event that was made of ``source`` is the recorded one, after a safe change of a model."""
+    mine: Any = decode(yielded)
+    theirs: Any = decode(recorded)
+    field = _YIELDED_VALUES.get(type(mine))
+    return (
+        field is not None
+        and type(mine) is type(theirs)
+        and mine._replace(**{field: None}) == theirs._replace(**{field: None})
+        and rules.values.alike(getattr(mine, field), getattr(theirs, field), source)
+    )
+
+
+def set_bytes(cell: Cell[Any], value: object, rules: Rules) -> tuple[bytes, object]:
+    """Return the `CellSet` of a cell's new value, and the value as it will be read back."""
+    stored, held = rules.values.cell(value, cell.kind, declared=cell.declared)
+    return encode(CellSet(cell.path, stored), floats=rules.values.allows_floats(cell.kind)), held
+
+
+def end_bytes(value: object, kind: Any, rules: Rules, *, floats: bool) -> bytes:
+    """Return the end of a run that returned ``value``; a failed one if it would not come back as ``kind``."""
+    try:
+        return encode(RunEnded("completed", rules.values.end(value, kind)), floats=floats)
     except Exception as error:
         return failed_bytes(error)
 
@@ -75,29 +145,37 @@ def failed_bytes(error: BaseException, *, explained: bool = False) -> bytes:
     return encode(RunEnded(status, ended_by(error, explained=explained)), floats=True)
 
 
-def pack_result(effect: Compute[Any], value: object) -> Value:
+# ------------------------------------------------------------------ results of activities
+def pack_result(effect: Compute[Any], value: object, rules: Rules = CURRENT) -> Value:
     """Return an activity's result as it will be stored, checked against its declared type.
 
-    Raises `WorkflowFailed` named ``BadResult`` when it cannot be stored or read back.
+    Raises `WorkflowFailed` named ``BadResult`` when it cannot be stored, or would come back changed.
     """
-    data = result_bytes(effect.call.activity, effect.call.function, value)
-    return cast("Value", value) if type(value) in AS_STORED else unpack(data)
+    return _result(effect.call.activity, effect.call.function, value, rules)[0]
 
 
-def result_bytes(activity: str, function: Callable[..., Any] | None, value: object) -> bytes:
+def result_bytes(
+    activity: str, function: Callable[..., Any] | None, value: object, rules: Rules = CURRENT
+) -> bytes:
     """Return the packed result of an activity, checked as `pack_result` says.
 
-    Without a ``function`` no type is declared.
+    Without a ``function`` it was called by name, and its caller gets plain data.
     """
+    return _result(activity, function, value, rules)[1]
+
+
+def result_of(data: bytes, function: Callable[..., Any], rules: Rules = CURRENT) -> Any:
+    """Return the result that `result_bytes` has packed; `InvalidInput` if its type has changed too much."""
+    return rules.values.read(unpack(data), rules.hints.result_type(function))
+
+
+def _result(
+    activity: str, function: Callable[..., Any] | None, value: object, rules: Rules
+) -> tuple[Value, bytes]:
     try:
-        plain = to_plain(value)
-        kind = result_type(function) if function is not None else Any
-        data = pack_value(plain, floats=mentions_float(kind))
-        if type(plain) not in AS_STORED:
-            check_declared(value, kind)
-            plain = unpack(data)
-        from_plain(plain, kind)
+        kind = None if function is None else rules.hints.result_type(function)
+        stored = rules.values.result(value, kind)
+        return stored, pack_value(stored)
     except (RaftoralError, RecursionError) as error:
         message = f"the result of {activity} cannot be stored: {error}"
         raise WorkflowFailed("BadResult", message) from None
-    return data

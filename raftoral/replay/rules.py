@@ -8,8 +8,10 @@ testing for a release. A run gets the current rules when it continues as new.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Final
 
+from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, Values
 from raftoral.convert.hints import ALL_OR_NOTHING, EACH_ALONE, Hints
 
 
@@ -21,6 +23,8 @@ class Rules:
     format: int
     hints: Hints = EACH_ALONE
     """How the annotations of workflows, activities and classes are read."""
+    values: Values = EXACT_VALUES
+    """How values are stored, read and compared."""
     explains_failures: bool = True
     """Whether failures record their classes and traceback, and `.rwf` checks the fields of a caught error."""
     parks_on_bug: bool = True
@@ -41,6 +45,7 @@ EARLIER: Final = Rules(
     number=0,
     format=1,
     hints=ALL_OR_NOTHING,
+    values=EARLIER_VALUES,
     explains_failures=False,
     long_fan_outs=False,
     marks_done=False,
@@ -63,6 +68,12 @@ _BY_NUMBER: Final = {each.number: each for each in (LEGACY, EARLIER, CURRENT)}
 def rules_of(number: int) -> Rules:
     """Return the rules that a `RunStarted` names."""
     return _BY_NUMBER[number]
+
+
+@cache
+def for_language(rules: Rules) -> Rules:
+    """Return rules for a `.rwf` workflow: its values are plain data, which its own types describe."""
+    return replace(rules, values=EARLIER_VALUES)
 
 
 def is_known(number: object) -> bool:

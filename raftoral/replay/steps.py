@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import NonDeterminismError
@@ -47,6 +47,7 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Replay
+from raftoral.replay.packing import UnreadableValue, is_same_call
 from raftoral.replay.text import short
 from raftoral.replay.waits import (
     CallbackWait,
@@ -208,6 +209,7 @@ class _Lookahead:
         self._waited: set[str] = set()
         self._answered: set[str] = set()
         self._events = events
+        self._yielded: defaultdict[tuple[type, str], deque[Event]] = defaultdict(deque)
         for position, event in enumerate(events):
             match event:
                 case CancelRequested() | StepSkipped() | CompensationsRetried() | HistoryFull():
@@ -228,7 +230,8 @@ class _Lookahead:
                 ):
                     self._answers[event.path].append((position, event))
                 case _:
-                    pass  # Yielded by the code, or nothing that it hears of.
+                    # Yielded by the code, or nothing that it hears of.
+                    self._yielded[type(event), getattr(event, "path", "")].append(event)
 
     def walk(self) -> tuple[list[Step], bool]:
         first = self._events[0] if self._events else None
@@ -239,6 +242,8 @@ class _Lookahead:
             while not self._replay.ended or self._replay.outbox:
                 if not (self._confirm() or self._answer() or self._arrive()):
                     break
+        except UnreadableValue:
+            raise
         except NonDeterminismError:
             pass  # What was recorded fits nothing that it asks for: there it stands.
         finally:
@@ -255,10 +260,18 @@ class _Lookahead:
     def _note_waits(self) -> None:
         """Note what the code waits for now; what it yielded before is noted already."""
         for path, wait in self._replay.waits.items():
-            step = None if path in self._waited else _step_waited(wait)
+            step = None if path in self._waited else _step_waited(self._as_recorded(wait))
             if step is not None:
                 self._waited.add(path)
                 self._note(step, self._replay.line_of(path))
+
+    def _as_recorded(self, wait: Wait) -> Wait:
+        """Return a wait with its recorded call, if only a safe change of a model tells the two apart."""
+        for _, event in self._answers.get(wait.path, ()):
+            if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
+                is_same = is_same_call(wait.effect, wait.call, event.call, wait.rules)
+                return replace(wait, call=event.call) if is_same else wait
+        return wait
 
     def _confirm(self) -> bool:
         """Take what the code yielded for committed; return whether there was any."""
@@ -267,6 +280,9 @@ class _Lookahead:
             return False
         data, line = yielded
         event = decode(data)
+        if recorded := self._yielded.get((type(event), getattr(event, "path", ""))):
+            theirs = recorded.popleft()
+            event = theirs if self._replay.repeats(encode(theirs, floats=True)) else event
         step = None if isinstance(event, ChildAbandoned) else _step_of(event)
         if step is not None:
             self._note(step, line)

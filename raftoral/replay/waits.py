@@ -96,6 +96,7 @@ class SignalWait:
     path: str
     effect: ReceiveSignal[Any]
     due: Millis | None = None
+    rules: Rules = CURRENT
 
 
 @dataclass(slots=True)
@@ -104,6 +105,7 @@ class UpdateWait:
 
     path: str
     effect: Update[Any]
+    rules: Rules = CURRENT
 
 
 @dataclass(slots=True)

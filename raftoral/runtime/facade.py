@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import uuid4
 
-from raftoral.convert import result_type
+from raftoral.convert import result_as, result_type
 from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition
 from raftoral.registry.interceptors import Interceptor, Sending, incoming, nested
 from raftoral.registry.python import as_input
@@ -296,13 +296,17 @@ class RunCalls(Performing):
         id: str | None = None,
         timeout: float | None = None,
         by: str = "",
+        returns: Any = Any,
     ) -> Any:
         """Send an update to a run and return its answer. The run handles the same ``id`` once.
+
+        ``returns`` is the type of the answer; without it, objects in the answer are plain data.
 
         Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects it,
         `RunEnded` if the run ends before it answers, and `TimeoutError` after ``timeout`` seconds.
         """
-        return await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
+        answer = await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
+        return result_as(answer, returns)
 
     async def cancel(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
@@ -385,14 +389,16 @@ class RunCalls(Performing):
         """Send a heartbeat for the callback with this ``token``: the work on it goes on."""
         await self._perform(ops.runs.BeatCallback(token))
 
-    async def query(self, run_id: str, query: str, *, consistent: bool = False) -> Any:
+    async def query(
+        self, run_id: str, query: str, *, consistent: bool = False, returns: Any = Any
+    ) -> Any:
         """Run a query of the workflow on the committed cells of a run, and return its result.
 
         The answer may be slightly old; with ``consistent`` it includes every change made before
         this call. Raises `UnknownQuery`, which lists the queries, or `QueryFailed` if the query
-        itself raises.
+        itself raises. ``returns`` is as for `update`.
         """
-        return await self._perform(ops.runs.Query(run_id, query, consistent))
+        return result_as(await self._perform(ops.runs.Query(run_id, query, consistent)), returns)
 
     async def history(
         self, id: str, *, local: bool = False, generation: int | None = None

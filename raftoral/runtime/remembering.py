@@ -12,10 +12,11 @@ import inspect
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from raftoral.codec import unpack
-from raftoral.convert import from_plain, result_type
+from raftoral.convert import Unreadable
 from raftoral.errors import Cancelled, UsageError
 from raftoral.replay.context import attempt_context, current
 from raftoral.replay.packing import result_bytes
+from raftoral.replay.rules import Rules, rules_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -74,12 +75,12 @@ def _in_thread(
                 result = function(*args, **kwargs)
             finally:
                 attempt_context.reset(token)
-            known = (_as_stored(inside.part, function, result),)
+            known = (_as_stored(inside, function, result),)
             try:
                 _settle(inside, known[0]).result()
             except concurrent.futures.CancelledError:
                 raise Cancelled("this attempt ends here") from None
-    return from_plain(known[0], result_type(function))
+    return _read(inside, function, known[0])
 
 
 async def _on_loop(
@@ -95,13 +96,27 @@ async def _on_loop(
                     result = await result
             finally:
                 attempt_context.reset(token)
-            known = (_as_stored(inside.part, function, result),)
+            known = (_as_stored(inside, function, result),)
             await asyncio.wrap_future(_settle(inside, known[0]))
-    return from_plain(known[0], result_type(function))
+    return _read(inside, function, known[0])
 
 
-def _as_stored(part: str, function: Callable[..., Any], result: object) -> Any:
-    return unpack(result_bytes(f"part `{part}`", function, result))
+def _as_stored(inside: ActivityContext, function: Callable[..., Any], result: object) -> Any:
+    return unpack(result_bytes(f"part `{inside.part}`", function, result, _rules(inside)))
+
+
+def _read(inside: ActivityContext, function: Callable[..., Any], stored: Any) -> Any:
+    rules = _rules(inside)
+    try:
+        return rules.values.read(stored, rules.hints.result_type(function))
+    except Unreadable as error:
+        inside.memory.unreadable = f"cannot read its stored part `{inside.part}`: {error}"
+        raise
+
+
+def _rules(inside: ActivityContext) -> Rules:
+    """Return the rules for parts. They are Python's values also where the workflow is written in `.rwf`."""
+    return rules_of(inside.rules.number)
 
 
 def _settle(inside: ActivityContext, value: Any) -> concurrent.futures.Future[None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from raftoral.convert import from_plain
+from raftoral.convert import result_as
 from raftoral.errors import RunParked, WorkflowFailed
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Run(Generic[R]):
                 where=error.where,
                 traceback=error.traceback,
             )
-        result: R = from_plain(view.result, self._kind)
+        result: R = result_as(view.result, self._kind)
         return result
 
     async def status(self) -> RunView:
@@ -78,13 +78,16 @@ class Run(Generic[R]):
         *,
         id: str | None = None,
         timeout: float | None = None,
+        returns: Any = Any,
     ) -> Any:
         """Send an update to the run and return its answer; the run handles the same ``id`` once."""
-        return await self._node.update(self.id, update, payload, id=id, timeout=timeout)
+        return await self._node.update(
+            self.id, update, payload, id=id, timeout=timeout, returns=returns
+        )
 
-    async def query(self, query: str, *, consistent: bool = False) -> Any:
+    async def query(self, query: str, *, consistent: bool = False, returns: Any = Any) -> Any:
         """Run a query on the committed cells of the run, and return its result."""
-        return await self._node.query(self.id, query, consistent=consistent)
+        return await self._node.query(self.id, query, consistent=consistent, returns=returns)
 
     async def cancel(self, *, reason: str = "", request: str | None = None) -> None:
         """Cancel the run: it cleans up and ends."""

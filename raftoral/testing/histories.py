@@ -15,7 +15,7 @@ from raftoral.ids import RunId
 from raftoral.lang import compile as language
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition
-from raftoral.registry.python import python_input, start_python
+from raftoral.registry.python import check_started, start_python
 from raftoral.replay.divergence import Divergence, explain, render
 from raftoral.replay.history import RunStarted, check, decode
 from raftoral.replay.interpreter import Replay, undone_otherwise
@@ -112,7 +112,7 @@ def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
         if isinstance(code, Definition):
             language.decode_input(code.ir, first.input)
         else:
-            python_input(code, first.input)
+            check_started(code, first)
 
 
 def undo_differs(view: HistoryView, code: Code) -> str:

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack
 
-from raftoral.convert import flow_result, from_plain
+from raftoral.convert import flow_result, result_as
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
 from raftoral.lang.compile import compile_source
@@ -109,13 +109,14 @@ class Tested(Generic[R]):
             raise UsageError(f"the run has not ended, it waits for: {waits}")
         if last.status != "completed":
             raise as_error(last.value)
-        result: R = from_plain(last.value, self.kind)
+        result: R = result_as(last.value, self.kind)
         return result
 
     @property
     def cells(self) -> dict[str, Any]:
-        """The value of each checkpoint, by its path, as stored."""
-        return {event.path: event.value for event in self.events if isinstance(event, CellSet)}
+        """The value of each checkpoint, by its path; objects as plain data."""
+        sets = [event for event in self.events if isinstance(event, CellSet)]
+        return {event.path: result_as(event.value) for event in sets}
 
     @property
     def log(self) -> list[str]:

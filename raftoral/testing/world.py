@@ -14,7 +14,7 @@ import inspect
 import os
 from collections import deque
 from concurrent.futures import Future
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -23,7 +23,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack
-from raftoral.convert import to_plain
+from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, result_as
 from raftoral.deprecated import start_arguments
 from raftoral.errors import (
     InvalidInput,
@@ -35,7 +35,9 @@ from raftoral.errors import (
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import children, commands, events, mail, outbox, runs
+from raftoral.machines.callbacks import token_of
 from raftoral.machines.execution import Execution
+from raftoral.machines.step import Refused
 from raftoral.owner.core import (
     NOTHING,
     AttemptEnded,
@@ -61,6 +63,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import ComputeWait, describe_waiting
+from raftoral.replay.wording import last_key
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
 from raftoral.runtime.history.rhx import exported
@@ -258,19 +261,31 @@ class World:
     ) -> None:
         """Send a signal to a run."""
         self._plans += 1
-        data = pack(to_plain(payload), floats=True)
+        data = self._payload(run_id, "signal", name, payload)
         chosen = signal_id or f"signal-{self._plans}"
         self.propose(commands.Signal(RunId(run_id), name, chosen, data))
 
     def update(self, run_id: str, name: str, payload: object = None, *, update_id: str = "") -> str:
         """Send a request to a run; return its id, for `answer`."""
         self._plans += 1
-        data = pack(to_plain(payload), floats=True)
+        data = self._payload(run_id, "update", name, payload)
         chosen = update_id or f"update-{self._plans}"
         self.propose(commands.Update(RunId(run_id), name, chosen, data))
         return chosen
 
-    def answer(self, run_id: str, update_id: str) -> Value:
+    def _payload(self, run_id: str, noun: str, name: str, payload: object) -> bytes:
+        """Return a payload as a node stores it. One that a node would refuse is left for the run to judge."""
+        stored = EXACT_VALUES.data(payload)
+        if (run := runs.find(self._store, RunId(run_id))) is not None:
+            definition = self._definition(run.name, run.version)
+            if definition.kind == "rwf":
+                stored = EARLIER_VALUES.data(stored)
+            else:
+                with suppress(InvalidInput) if noun != "callback" else nullcontext():
+                    stored = self._loader.checked_mail(definition, noun, name, stored)
+        return pack(stored, floats=True)
+
+    def answer(self, run_id: str, update_id: str, returns: Any = Any) -> Any:
         """Return the answer to an update; raises `WorkflowFailed` if it was refused."""
         found = mail.answer_of(self._store, RunId(run_id), update_id)
         if found is None:
@@ -278,7 +293,7 @@ class World:
         ok, value = found
         if not ok:
             raise as_error(value)
-        return value
+        return result_as(value, returns)
 
     def cancel(self, run_id: str, reason: str = "") -> None:
         """Ask a run to stop."""
@@ -286,7 +301,11 @@ class World:
 
     def complete(self, token: str, value: object = None) -> None:
         """Complete a callback with a value."""
-        self.propose(commands.CompleteCallback(token, True, pack(to_plain(value), floats=True)))
+        data = pack(EXACT_VALUES.data(value), floats=True)
+        with suppress(Refused):  # Then the group refuses the token.
+            opened = token_of(token)
+            data = self._payload(opened.run_id, "callback", last_key(opened.path), value)
+        self.propose(commands.CompleteCallback(token, True, data))
 
     def fail(
         self, token: str, name: str, message: str = "", details: Mapping[str, Value] | None = None
@@ -486,7 +505,7 @@ class World:
         effect = attempt.effect
         definition = self._definition(live.core.run.name, live.core.run.version)
         try:
-            value = pack_result(effect, attempt.outcome)
+            value = pack_result(effect, attempt.outcome, attempt.context.rules)
             checked = self._loader.checked_result(definition, effect.call.activity, value)
         except WorkflowFailed as error:
             return AttemptEnded(path, error)
@@ -562,7 +581,7 @@ class World:
         assert isinstance(started, RunStarted)
         chosen = self._definition(run.name)
         try:
-            self._loader.checked_input(chosen, started.input)
+            self._loader.check_started(chosen, started)
         except InvalidInput:
             chosen = self._definition(run.name, run.version)
         version = Version(chosen.version)
@@ -687,7 +706,7 @@ class World:
         """Return the events of a run."""
         return [decode(data) for data in self.history(run_id)]
 
-    def result(self, run_id: str = "run") -> Value:
+    def result(self, run_id: str = "run", returns: Any = Any) -> Any:
         """Return what a run ended with; raises its failure, or `UsageError` while it goes on."""
         run = self._run(run_id)
         last = decode(runs.last_event(self._store, run))
@@ -695,4 +714,4 @@ class World:
             raise UsageError(f"run {run_id} has not ended: it is {run.status}")
         if last.status != "completed":
             raise as_error(last.value)
-        return last.value
+        return result_as(last.value, returns)

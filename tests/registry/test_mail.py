@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
@@ -24,7 +24,8 @@ from raftoral.errors import InvalidInput
 from raftoral.registry.definition import python_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.effects import Workflow
-from raftoral.replay.history import SignalReceived, UpdateAnswered, decode
+from raftoral.replay.history import RunStarted, SignalReceived, UpdateAnswered, decode
+from raftoral.replay.rules import rules_of
 from raftoral.testing.histories import chosen, load
 from tests.golden import flows
 from tests.golden.scenarios import FOLDER
@@ -147,6 +148,9 @@ def test_what_was_taken_fits() -> None:
                 noun = "signal" if isinstance(event, SignalReceived) else "update"
                 name = event.path.rpartition("/")[2].partition("#")[0]
                 loader = Loader(flows.registry)
-                assert loader.checked_mail(definition, noun, name, event.value) == event.value
+                rules = rules_of(cast("RunStarted", decode(view.events[0])).rules)
+                assert (
+                    loader.checked_mail(definition, noun, name, event.value, rules) == event.value
+                )
                 taken += 1
     assert taken > 5

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from dataclasses import dataclass
+from itertools import product
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
@@ -54,6 +55,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import call_bytes, pack_result
+from raftoral.replay.rules import CURRENT, EARLIER
 from raftoral.replay.waits import timer_due
 from tests.replay.shapes import RUN, Owner, add, start_of, started
 
@@ -549,19 +551,25 @@ def test_results_are_checked_against_the_declared_type() -> None:
     """A result that does not fit its annotation, or no history at all, is ``BadResult``."""
     assert pack_result(Compute("x", whole, 1), 2) == 2
     assert pack_result(Compute("x", ratio, 0.5), {"x": 1.5}) == {"x": 1.5}
-    for effect, value in (
+    always: list[tuple[Compute[Any], object]] = [
         (Compute("x", whole, 1), "text"),
         (Compute("x", whole, 1), True),
+        (Compute("x", untyped, 1), "x" * 300_000),
+        (Compute("x", untyped, 1), [0] * 200_000),
+    ]
+    earlier: list[tuple[Compute[Any], object]] = [
         (Compute("x", whole, 1), 2**64),
         (Compute("x", untyped, 1), 1.5),
         (Compute("x", untyped, 1), {1: "a"}),
         (Compute("x", untyped, 1), {1, 2}),
-        (Compute("x", untyped, 1), "x" * 300_000),
-        (Compute("x", untyped, 1), [0] * 200_000),
         (Compute("x", ratio, 0.5), {"x": float("nan")}),
-    ):
+    ]
+    for rules, (effect, value) in [
+        *product([CURRENT], always),
+        *product([EARLIER], always + earlier),
+    ]:
         with pytest.raises(WorkflowFailed) as caught:
-            pack_result(effect, value)
+            pack_result(effect, value, rules)
         assert caught.value.name == "BadResult"
 
 

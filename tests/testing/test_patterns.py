@@ -12,6 +12,7 @@ from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_file
+from raftoral.tagged import flat
 from raftoral.testing.trials import _definitions, _Trying
 from raftoral.testing.world import World
 
@@ -81,7 +82,7 @@ class InPython(_Trying):
 
     def frame(self, last: RunEnded, failure: str | None, elapsed: int) -> list[Any]:
         """Return what the expectations see."""
-        return super().frame(last._replace(value=as_case(last.value)), failure, elapsed)
+        return super().frame(last._replace(value=as_case(flat(last.value))), failure, elapsed)
 
 
 NAMES = sorted(path.stem for path in FOLDER.glob("*.rwf"))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import to_plain
+from raftoral.convert import EARLIER_VALUES
 from raftoral.errors import Cancelled, CorruptionError, InvalidInput, WorkflowFailed
 from raftoral.lang.boundary import decode_input
 from raftoral.lang.evaluate.effects import Waiting
@@ -49,6 +49,8 @@ class Evaluation:
     """
 
     floats = False  # The language has none.
+    is_python = False
+    returns = Any
 
     def __init__(
         self,
@@ -98,7 +100,7 @@ class Evaluation:
 
     def new_input(self, given: object) -> Value:
         """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
-        return dict(decode_input(self._unit, to_plain(given)))
+        return dict(decode_input(self._unit, EARLIER_VALUES.data(given)))
 
     def variables(self, generator: Any = None) -> dict[str, object]:
         """Return the variables that are in sight there; a checkpoint by its recorded value."""

@@ -16,9 +16,10 @@ T = TypeVar("T")
 class Cell(Generic[T]):
     """A replicated variable: `value` is the last recorded value, `set` records another one."""
 
-    __slots__ = ("kind", "path", "value")
+    __slots__ = ("declared", "kind", "path", "value")
 
-    def __init__(self, path: str, value: T, kind: Any) -> None:
+    def __init__(self, path: str, value: T, kind: Any, *, declared: bool = True) -> None:
+        self.declared = declared
         self.path = path
         self.value = value
         self.kind = kind

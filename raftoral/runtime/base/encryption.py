@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import RunView
 
 PRIVATE_CALLS: Final = frozenset(
-    {"run.show", "run.list", "run.check", "run.query", "run.migrate", "schedule.show"}
+    {"run.show", "run.list", "run.check", "run.input", "run.query", "run.migrate", "schedule.show"}
 )
 """The calls between nodes that hold plain values. Their arguments, answers and errors are sealed whole."""
 

@@ -15,7 +15,15 @@ from hashlib import sha256
 from hmac import compare_digest
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.codec import DIGEST_BYTES, Sealed, may_be_sealed, pack, unpack_trusted
+from raftoral.codec import (
+    DIGEST_BYTES,
+    Sealed,
+    bare,
+    is_tagged,
+    may_be_sealed,
+    pack,
+    unpack_trusted,
+)
 from raftoral.errors import CodecFailed, UsageError
 from raftoral.machines.cutting import has_unknown
 from raftoral.replay import history
@@ -49,7 +57,7 @@ class Sealer:
         """The same on all nodes that have the same keys."""
 
     def _digest(self, data: bytes) -> bytes:
-        digest = self._codec.digest(data)[:DIGEST_BYTES]
+        digest = self._codec.digest(bare(data) if is_tagged(data) else data)[:DIGEST_BYTES]
         if len(digest) < DIGEST_BYTES:
             raise CodecFailed(f"the digest of a codec needs {DIGEST_BYTES} bytes or more")
         return digest

@@ -26,7 +26,15 @@ from raftoral.errors import (
     UnknownRun,
 )
 from raftoral.machines import children, outbox
-from raftoral.machines.commands import Delivered, Many, NotBegun, OutboxDone, Passed
+from raftoral.machines.commands import (
+    RESUME,
+    RESUME_ANEW,
+    Delivered,
+    Many,
+    NotBegun,
+    OutboxDone,
+    Passed,
+)
 from raftoral.machines.outbox import Begin, Say
 from raftoral.owner.core import WITHHELD
 from raftoral.replay.failures import failure_of
@@ -249,6 +257,12 @@ class _Lane:
         if encrypted:
             given = await self._source.routing.encryption.open(given)
         try:
+            rules = None
+            if begin.policy in (
+                RESUME,
+                RESUME_ANEW,
+            ):  # The child is there, perhaps since before an upgrade.
+                rules = await self._source.starts.rules_for(begin.run_id, self._source.lookup)
             start = await self._source.starts.command(
                 begin.run_id,
                 begin.name,
@@ -256,6 +270,7 @@ class _Lane:
                 given,
                 policy=begin.policy,
                 parent=begin.parent,
+                rules=rules,
             )
             if encrypted:
                 start = replace(

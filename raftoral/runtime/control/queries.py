@@ -76,12 +76,12 @@ class Queries:
         if run.behind == "":
             await self._lookup.first_cells(group, run_id)
         definition = await self._definitions.of_run(run)
-        cells = self._cells(group, run_id)
+        cells, rules = self._cells(group, run_id), self._lookup.rules_of(group, run)
         if run.encrypted:
             cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
         try:
             with self._watchdog:
-                answer = self._loader.answer(definition, name, cells)
+                answer = self._loader.answer(definition, name, cells, rules)
         except StepTooLong:
             raise QueryFailed(
                 f"query {name} of {definition} computes for more than {self._watchdog.limit_s:g} s; "

@@ -11,8 +11,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from raftoral.codec import pack_value, unpack
-from raftoral.convert import to_plain
+from raftoral.codec import bare, pack_value, unpack
 from raftoral.errors import (
     DefinitionRefused,
     InvalidInput,
@@ -43,6 +42,8 @@ from raftoral.machines.commands import (
 )
 from raftoral.machines.step import Refused
 from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.rules import CURRENT, Rules
+from raftoral.replay.wording import last_key
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STEPS, Topic
 
@@ -90,6 +91,7 @@ class Requests:
         self._unique = unique
         routing.serve("run.answer", self._serve_answer)
         routing.serve("run.check", self._serve_check)
+        routing.serve("run.input", starts.check_here)
 
     # -------------------------------------------------------------- starting
     async def start(
@@ -115,9 +117,12 @@ class Requests:
         self._routing.check_room(self._routing.group_of(chosen))
         request = request or self._unique()
 
-        async def begin(version: int | None) -> None:
+        if self._starts.rules() is not CURRENT:
+            self._starts.portable(given)
+
+        async def begin(version: int | None, rules: Rules | None = None) -> None:
             command = await self._starts.command(
-                chosen, name, version, given, policy=policy, request=request
+                chosen, name, version, given, policy=policy, request=request, rules=rules
             )
             if place is not None:
                 queue, key, priority, _ = place
@@ -130,11 +135,12 @@ class Requests:
         try:
             await begin(version)
         except (RunConflict, InvalidInput):
-            known = await self._known(chosen) if version is None else None
+            known = await self._known(chosen)
             if known is not None and known.name == name:
-                # It may be the same start again, and another version reads the input in another way.
+                # It may be the same start again: another version, or other rules, store another input.
+                rules = await self._starts.rules_for(chosen, self._lookup)
                 with suppress(RunConflict, InvalidInput):
-                    await begin(known.version)
+                    await begin(version or known.version, rules)
                     return chosen
             raise
         return chosen
@@ -151,7 +157,7 @@ class Requests:
                 known = (
                     await self._lookup.plain_input(run_id) if await self._is_kept(run_id) else b""
                 )
-                if known != sha256(command.input).digest():
+                if known != sha256(bare(command.input)).digest():
                     raise
         await self._say(run_id, command)
 
@@ -279,7 +285,7 @@ class Requests:
         a mailbox stays open while the application is down, and the run's owner checks again.
         """
         group = self._routing.group_of(run_id)
-        plain = cast("Value", to_plain(payload))
+        plain = self._starts.portable(payload)
         try:
             checked = await self._routing.ask_with_code(
                 group,
@@ -296,7 +302,8 @@ class Requests:
     ) -> Value:
         run = await self._lookup.find(group, run_id)
         definition = await self._starts.definitions.of_run(run)
-        return self._starts.loader.checked_mail(definition, noun, name, payload)
+        rules = self._lookup.rules_of(group, run)
+        return self._starts.loader.checked_mail(definition, noun, name, payload, rules)
 
     async def _serve_check(self, run_id: str, noun: str, name: str, payload: Value) -> Value:
         chosen = runs.check_known_id(run_id)
@@ -329,9 +336,19 @@ class Requests:
 
     # -------------------------------------------------------------- callbacks
     async def complete_callback(self, token: str, value: object) -> None:
-        """Complete a step of a run with its result."""
-        data = await self._stored(_run_of(token), pack_value(to_plain(value)))
-        await self._say(_run_of(token), CompleteCallback(token, True, data))
+        """Complete a step of a run with its result; `InvalidInput` if it does not fit the declared type."""
+        run_id, data = _run_of(token), None
+        if self._starts.rules() is CURRENT:
+            try:
+                key = last_key(token_of(token).path)
+                data = await self._checked_payload(run_id, "callback", key, value)
+            except InvalidInput:
+                await self.beat_callback(token)  # Only the holder of the token learns the type.
+                raise
+            except (UnknownRun, ResultExpired):
+                pass  # The group refuses it, in its own words.
+        data = data or await self._stored(run_id, pack_value(self._starts.portable(value)))
+        await self._say(run_id, CompleteCallback(token, True, data))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
         """Complete a step of a run with a failure."""

@@ -6,16 +6,19 @@ run is kept. Users and messages between groups come through here alike.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raftoral.codec import pack
+from raftoral.codec import NO_TAGS, pack
+from raftoral.convert import is_from_elsewhere
+from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownDefinition, UnknownRun
 from raftoral.ids import MANAGEMENT, Index, Millis, RunId, Version
 from raftoral.machines import management
 from raftoral.machines.commands import JOIN, StartRun
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
-from raftoral.replay.rules import Rules, for_new_runs
+from raftoral.replay.rules import CURRENT, EARLIER, Rules, for_new_runs
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +51,15 @@ class Starts:
         policy: str = JOIN,
         parent: bytes = b"",
         request: str = "",
+        rules: Rules | None = None,
     ) -> StartRun:
         """Return the command that starts a run; no version is the newest one there is now.
 
         Raises `UnknownDefinition` or `InvalidInput`, or `Unavailable` if no node can say which.
         """
         definition = await self.definitions.find(name, version, run_id)
-        checked = self.loader.checked_input(definition, given)
+        rules = rules or self.rules()
+        checked = await self._checked(run_id, definition, given, rules)
         return StartRun(
             run_id,
             definition.name,
@@ -66,12 +73,52 @@ class Starts:
             request,
             self.routing.owner_of_new(run_id),
             *self.retention(definition),
-            rules=self.rules().number,
+            rules=rules.number,
         )
+
+    async def _checked(
+        self, run_id: RunId, definition: Definition, given: object, rules: Rules
+    ) -> Value:
+        """Return an input as it is stored. Without the workflow's code, ask a member of the run's group."""
+        name, version = definition.name, definition.version
+        checked = self.loader.checked_input(definition, given, rules)
+        if definition.kind == "rwf" or rules is not CURRENT or self.loader.own(name, version):
+            return checked
+        try:
+            return await self.routing.ask_with_code(
+                self.routing.group_of(run_id),
+                lambda: self.check_here(name, version, checked),
+                "run.input",
+                [name, version, checked],
+            )
+        except (UnknownDefinition, Unavailable):
+            return checked  # Runs may start while the application is down; its code checks then.
+
+    async def check_here(self, name: str, version: int, given: Value) -> Value:
+        """Return an input as it is stored, for a node that lacks the workflow's code."""
+        definition = await self.definitions.find(name, version)
+        if missing := self.loader.missing(definition):
+            raise UnknownDefinition(missing)
+        return self.loader.checked_input(definition, given)
+
+    def portable(self, value: object) -> Value:
+        """Return a caller's value in a form that all nodes read."""
+        rules = self.rules()
+        if rules is not CURRENT and is_from_elsewhere(value):
+            # A client then sends what the serializers of its objects make.
+            raise InvalidInput(f"this cluster reads no {NO_TAGS} until its upgrade is finished")
+        return rules.values.data(value)
 
     def rules(self) -> Rules:
         """Return the rules of a run that starts now."""
         return for_new_runs(management.cluster_format(self.routing.topology))
+
+    async def rules_for(self, run_id: RunId, lookup: Lookup) -> Rules:
+        """Return the rules by which a start has to store its input to join that run, if there is one."""
+        if self.rules() is CURRENT:
+            with suppress(UnknownRun, ResultExpired):
+                return CURRENT if await lookup.rules(run_id) is CURRENT else EARLIER
+        return self.rules()
 
     def retention(self, definition: Definition) -> tuple[Millis, Millis]:
         """Return how long a run's history and its id are kept: as its workflow says, or this node."""

@@ -307,7 +307,7 @@ class Attempts:
                 attempt.variables = attempt.variables.copy()
                 self._to_application(attempt)
                 return
-            outcome = Outcome(True, pack_result(attempt.effect, result))
+            outcome = Outcome(True, pack_result(attempt.effect, result, attempt.context.rules))
         except BaseException as error:
             outcome = _failed(attempt, error)
         self._back.send((attempt, outcome))
@@ -349,7 +349,7 @@ class Attempts:
         outcome: Outcome | None = None
         try:
             result = await attempt.call()
-            outcome = Outcome(True, pack_result(attempt.effect, result))
+            outcome = Outcome(True, pack_result(attempt.effect, result, attempt.context.rules))
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -376,6 +376,8 @@ class Attempts:
                     outcome = None  # It failed because this node stops, as far as anybody knows.
                 if outcome is not None and is_due_to_exit(outcome.error):
                     attempt.refusal, outcome = _exit_refusal(attempt, outcome), None
+                if outcome is not None and not outcome.ok and attempt.context.memory.unreadable:
+                    attempt.refusal, outcome = _unreadable_refusal(attempt), None
                 if outcome is not None and not outcome.ok and outcome.value != deciding.STOPPED:
                     report(attempt, outcome)
                     self.tally.failed(attempt.effect.call.activity, as_error(outcome.value).name)
@@ -538,6 +540,14 @@ def _exit_refusal(attempt: Attempt, outcome: Outcome) -> StepRefused:
     about = attempt.variables[attempting]._asdict()
     log.warning("run %s: %s", context.run_id, reason, exc_info=outcome.error, extra=about)
     return StepRefused(context.path, reason, ran=attempt.begun_at is not None)
+
+
+def _unreadable_refusal(attempt: Attempt) -> StepRefused:
+    """Return why a step waits for other code: this one's types cannot hold a part that it has stored."""
+    context, activity = attempt.context, attempt.effect.call.activity
+    return StepRefused(
+        context.path, refusal(activity, context.path, context.memory.unreadable), ran=True
+    )
 
 
 def report(attempt: Attempt, outcome: Outcome) -> None:

@@ -248,7 +248,7 @@ class Driver:
     def _with_rules(self, live: Live, settle: Settle) -> Settle:
         """Return a settlement by which a run that continues as new gets the current rules, if all nodes know them."""
         replay = live.core.replay
-        if replay is None or not replay.restarting or replay.rules is CURRENT:
+        if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
             return settle
         newer = replace(settle, rules=CURRENT.number)
         return settle if self._port.refusal(newer.encode()) else newer

@@ -819,7 +819,7 @@ class Executor:
         try:
             started = decode(events[0])
             assert isinstance(started, RunStarted), "it is the first event of each history"
-            self._loader.checked_input(definition, started.input)
+            self._loader.check_started(definition, started)
             with self._watchdog:
                 replay.feed_all(events)
             if live.core.replay is not None and not other_undo:

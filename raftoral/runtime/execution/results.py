@@ -77,7 +77,7 @@ class NodeResults(PlainResults):
             # A call by name is checked against the workflow's declaration, not the function's.
             name = effect.call.activity
             if getattr(self._attempts.function_of(name), "__qualname__", None) == function:
-                value = pack_result(effect, unpack_trusted(data))
+                value = pack_result(effect, unpack_trusted(data), self._wait.rules)
                 self._loader.checked_result(definition, name, value)
         if self._vault is None:
             return super().seal(data, function)

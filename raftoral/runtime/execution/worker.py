@@ -21,7 +21,7 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import pack, unpack, unpack_record
-from raftoral.convert import from_plain, hints_of, signature_of
+from raftoral.convert import result_as, signature_of
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.calls import unbound
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
@@ -29,6 +29,7 @@ from raftoral.replay.effects import Activity
 from raftoral.replay.failures import raised
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
+from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.results import RemoteResults
@@ -131,9 +132,18 @@ class Worker:
         more: bytes,
     ) -> None:
         run_id, generation, path, number, epoch = attempt
-        last, key = cast("list[Any]", unpack(more))
+        last, key, of_run, is_exact = cast("list[Any]", unpack(more))
+        rules = rules_of(of_run) if is_exact else for_language(rules_of(of_run))
         context = ActivityContext(
-            RunId(run_id), generation, path, number, Epoch(epoch), last, key, pulse
+            RunId(run_id),
+            generation,
+            path,
+            number,
+            Epoch(epoch),
+            result_as(last),
+            key,
+            pulse,
+            rules=rules,
         )
         name, errors, typed = result
         token = attempt_context.set(context)
@@ -141,10 +151,10 @@ class Worker:
             function = _find(*place)
             args, kwargs = cast("list[Any]", unpack(arguments))
             _check_binds(function, args, kwargs)
-            args, kwargs = _typed(function, args, kwargs)
+            args, kwargs = _typed(function, rules, args, kwargs)
             call = partial(function, *args, **kwargs)
             value = django_support.like_a_request(call)() if django_support.in_use() else call()
-            ok, data = True, result_bytes(name, function if typed else None, value)
+            ok, data = True, result_bytes(name, function if typed else None, value, rules)
         except BaseException as error:
             trace = "".join(format_exception(error)).encode("utf-8", "replace")
             self._send(framed("trace", trace[-TRACE_BYTES_MAX:]))
@@ -199,20 +209,20 @@ def _main(file: str) -> ModuleType:
 
 
 def _typed(
-    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    function: Callable[..., Any], rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments as the types that the function declares for them."""
     bound = signature_of(function).bind(*args, **kwargs)
-    hints = hints_of(function)
+    hints, read = rules.hints.of(function), rules.values.taken
     for name, value in bound.arguments.items():
         kind = hints.get(name, Any)
         match bound.signature.parameters[name].kind:
             case inspect.Parameter.VAR_POSITIONAL:
-                bound.arguments[name] = tuple(from_plain(each, kind) for each in value)
+                bound.arguments[name] = tuple(read(each, kind, name) for each in value)
             case inspect.Parameter.VAR_KEYWORD:
-                bound.arguments[name] = {key: from_plain(v, kind) for key, v in value.items()}
+                bound.arguments[name] = {key: read(v, kind, key) for key, v in value.items()}
             case _:
-                bound.arguments[name] = from_plain(value, kind)
+                bound.arguments[name] = read(value, kind, name)
     return bound.args, bound.kwargs
 
 

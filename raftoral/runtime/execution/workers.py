@@ -20,7 +20,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, pack_record, unpack, unpack_record
-from raftoral.convert import to_plain
+from raftoral.convert import EXACT_VALUES
 from raftoral.errors import CorruptionError
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.execution import django_support
@@ -85,7 +85,10 @@ def request_of(
     """
     module = function.__module__
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
-    plain = to_plain([list(call.args), dict(call.kwargs)])
+    values = context.rules.values
+    plain = [values.data([*call.args], "args"), values.data(dict(call.kwargs), "kwargs")]
+    last = EXACT_VALUES.data(context.last_heartbeat)
+    rules = [context.rules.number, values is EXACT_VALUES]
     results = context.pulse.results
     return framed(
         "run",
@@ -94,7 +97,7 @@ def request_of(
         [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
         pack(plain, floats=True, names=("args", "kwargs")),
         [context.run_id, context.generation, context.path, context.attempt, context.epoch],
-        pack([context.last_heartbeat, context.idempotency_key], floats=True),
+        pack([last, context.idempotency_key, *rules], floats=True),
     )
 
 

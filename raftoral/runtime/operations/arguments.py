@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.codec import pack_message, pack_value, unpack_message
-from raftoral.convert import from_json, to_json, to_plain
+from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, from_json, to_json, to_plain
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.replay.effects import Queue, as_span
 from raftoral.values import EPOCH, INT_MAX, format_span, millis_of, span_of
@@ -213,8 +213,15 @@ def _duration(value: Any) -> timedelta:
 
 # ------------------------------------------------------------------ the application's values
 def _value(value: object) -> object:
-    """Every value of the application passes here, on every path, and continues as a plain one."""
-    plain = to_plain(value)
+    """Every value of the application passes here, on every path, and continues in its stored form."""
+    stored = EXACT_VALUES.data(value)
+    pack_value(stored)
+    return stored
+
+
+def _plain(value: object) -> object:
+    """Return a value that is only shown or searched for, as plain data."""
+    plain = EARLIER_VALUES.data(value)
     pack_value(plain)
     return plain
 
@@ -237,7 +244,7 @@ def _input(value: object) -> object:
 def _fields(value: object) -> dict[str, Any]:
     if not isinstance(value, Mapping):
         raise expected("a JSON object or a mapping", value)
-    return {text(path): _value(each) for path, each in value.items()}
+    return {text(path): _plain(each) for path, each in value.items()}
 
 
 def _attributes(value: object) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import pack_value, unpack
-from raftoral.convert import to_plain
+from raftoral.convert import EARLIER_VALUES
 from raftoral.errors import (
     CodecFailed,
     InvalidInput,
@@ -183,12 +183,14 @@ class Schedules:
         if encryption.is_on:
             await encryption.agreed()
         definition = await self._starts.definitions.find(spec.name, spec.version or None)
-        given = to_plain(spec.input)
+        given = self._starts.portable(spec.input)
+        if definition.kind == "rwf":
+            given = EARLIER_VALUES.data(given)
         if not isinstance(given, (dict, list)):
             raise InvalidInput(
                 "the input of a schedule must map parameters to values, or list them"
             )
-        self._starts.loader.checked_input(definition, given)
+        self._starts.loader.checked_input(definition, given, self._starts.rules())
         Calendar(spec.when, spec.zone)
         data = pack_value(given)
         return Spec(

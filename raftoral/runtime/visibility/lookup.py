@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import unpack
-from raftoral.errors import CodecFailed, NoMajority, ResultExpired, UnknownRun
+from raftoral.errors import CodecFailed, NoMajority, ResultExpired, Unavailable, UnknownRun
 from raftoral.formats import OLDEST
-from raftoral.ids import GroupId
+from raftoral.ids import GroupId, Position
 from raftoral.machines import (
     counting,
     layout,
@@ -31,7 +31,15 @@ from raftoral.owner.core import WITHHELD
 from raftoral.registry import catalog
 from raftoral.registry.definition import declared_errors
 from raftoral.replay.failures import as_error
-from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, RunEnded, decode
+from raftoral.replay.history import (
+    ActivityEnded,
+    CallbackEnded,
+    ChildEnded,
+    RunEnded,
+    RunStarted,
+    decode,
+)
+from raftoral.replay.rules import Rules, rules_of
 from raftoral.replay.wording import error_line, step_name
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STANDING, STEPS, Topic
@@ -88,6 +96,7 @@ class Lookup:
         self._subscriptions = subscriptions
         self._executors = executors
         routing.serve("run.show", self._serve_show)
+        routing.serve("run.rules", self._serve_rules)
         routing.serve("run.plain", self.plain_input)
 
     async def show(self, run_id: str, *, local: bool = False, or_copy: bool = False) -> RunView:
@@ -132,6 +141,25 @@ class Lookup:
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
         newest = management.cluster_format(self._routing.topology) >= 3
         return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
+
+    async def rules(self, run_id: RunId) -> Rules:
+        """Return the rules that a run follows. Only nodes of format 3 respond."""
+        group = self._routing.group_of(run_id)
+        if not self._routing.is_here(group):
+            return rules_of(cast("int", await self._routing.ask(group, "run.rules", [run_id])))
+        return self.rules_of(group, await self.find(group, run_id))
+
+    def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
+        """Return the rules of a run of a group that is here."""
+        started = decode(runs.event(self._routing.state(group), run, Position(0)))
+        return rules_of(cast("RunStarted", started).rules)
+
+    async def _serve_rules(self, run_id: str) -> Value:
+        chosen = runs.check_known_id(run_id)
+        group = self._routing.group_of(chosen)
+        if not self._routing.is_here(group):
+            raise Unavailable(f"group {group} is not on this node")
+        return self.rules_of(group, await self.find(group, chosen)).number
 
     async def plain_input(self, run_id: RunId) -> bytes:
         """Return the digest of the input of a run that is not encrypted; empty for one that is."""
