@@ -44,7 +44,14 @@ from raftoral.replay.effects import (
     current_scopes,
 )
 from raftoral.replay.effects.branches import RACE
-from raftoral.replay.effects.sagas import UNDO, Broken, TakeBack, TakenBack, remaining
+from raftoral.replay.effects.sagas import (
+    UNDO,
+    Broken,
+    CompensationFailed,
+    TakeBack,
+    TakenBack,
+    remaining,
+)
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     BranchesClosed,
@@ -289,6 +296,10 @@ class Advancing:
         if self._undoing:
             self._last = partial(self._finish, branch, value, error)
             return
+        is_plain = type(error) is WorkflowFailed and error.name == "CompensationFailed"
+        if is_plain and self._not_undone and not self.rules.compensates_concurrently:
+            # After a retry of the compensations, the run must not end with the old message.
+            self._ended_with = value, CompensationFailed(self._not_undone.values(), None)
         error = remaining(error, self._not_undone.values())
         if error is not None:
             data = failed_bytes(error, explained=self.rules.explains_failures)
@@ -558,7 +569,7 @@ class Advancing:
         if branch.depth >= NESTED_MAX:
             raise LimitExceeded(f"groups of branches are nested at most {NESTED_MAX} levels deep")
         path = self._path(branch, plan.key, "race" if plan.mode == RACE else "parallel")
-        join = Join(plan, path, branch)
+        join = Join(plan, path, branch, merges=self.rules.compensates_concurrently)
         self._emit(branch, path, encode(BranchesOpened(path, join.size)))
         branch.blocked = join
         if self._lockstep and branch.outbox:

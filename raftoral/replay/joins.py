@@ -90,12 +90,14 @@ class Join:
     """A group of branches under way: what its parent branch is blocked on."""
 
     __slots__ = (
-        "begun", "branches", "closed", "done", "error", "order", "outcomes", "parent", "path", "plan",
+        "begun", "branches", "closed", "done", "error", "merges", "order", "outcomes", "parent", "path", "plan",
         "reason", "running", "stopping", "undo_error",
     )  # fmt: skip
 
-    def __init__(self, plan: Plan, path: str, parent: Branch) -> None:
+    def __init__(self, plan: Plan, path: str, parent: Branch, *, merges: bool = True) -> None:
+        """``merges``: failed compensations of several branches are one error; else the first counts."""
         self.plan = plan
+        self.merges = merges
         self.path = path
         self.parent = parent
         self.branches: dict[int, Branch] = {}
@@ -149,7 +151,7 @@ class Join:
         self.outcomes[index] = Outcome(index, self.name_of(index), status, value, error)
         self.done += status == DONE
         if self.stopping:
-            if error is not None and _undo_failed(error):
+            if error is not None and _undo_failed(error) and (self.merges or not self.undo_error):
                 self.undo_error = not_undone(error, self.undo_error)
             return False
         self.stopping = self._decides(status, error)
@@ -183,7 +185,7 @@ class Join:
         plan = self.plan
         error = self.error
         if cancelled is not None:
-            hidden = error is not None and _undo_failed(error)
+            hidden = self.merges and _undo_failed(error)
             error = not_undone(error, cancelled) if error is not None and hidden else cancelled
         if self.undo_error is not None:
             error = not_undone(self.undo_error, error)

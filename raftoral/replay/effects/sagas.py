@@ -148,10 +148,6 @@ class CompensationFailed(WorkflowFailed):
     def __init__(self, steps: Iterable[TakeBack], cause: BaseException | None) -> None:
         self.steps = [step for step in steps if step.error is not None]
         self.cause = cause
-        if any(step.in_turn for step in self.steps):
-            reasons = "; ".join(f"{step.path}: {step.error}" for step in self.steps)
-            super().__init__("CompensationFailed", reasons)
-            return
         told = "; ".join(f"`{step.path}` is not taken back: {step.error}" for step in self.steps)
         super().__init__(
             "CompensationFailed",
@@ -225,7 +221,11 @@ class Undo:
             yield steps[-1]
         yield TakenBack(steps)
         scopes.shield -= 1
-        if any(step.error is not None for step in steps):
+        failed = [step for step in steps if step.error is not None]
+        if failed and failed[0].in_turn:
+            reasons = "; ".join(f"{step.path}: {step.error}" for step in failed)
+            raise WorkflowFailed("CompensationFailed", reasons)
+        if failed:
             raise CompensationFailed(steps, cause)
 
 
