@@ -258,7 +258,7 @@ class _Step:
             result = _not_awaitable(self._function, call(handle))
         finally:
             attempt_context.reset(token)
-        data = result_bytes(name, self._function, result)
+        data = result_bytes(name, self._function, result, context.rules)
         stored = self._database.wait(self._results.seal(data, name))
         if self._database.update(self.row.key, stored) != 1:
             raise ended_early(name)
@@ -272,7 +272,7 @@ class _Step:
             stored = self._database.select(self.row.key)
             if stored is not None:
                 data = self._database.wait(self._results.open(stored))
-                return result_of(data, self._function)
+                return result_of(data, self._function, self._context.rules)
         except Exception as error:
             _mark(error, UNKNOWN)
             raise

@@ -4,6 +4,7 @@ A backend has `write`, a transactional function of an item, which inserts the it
 returns `behave(item)`; `query(sql)`; `purge(node, older_than)`; and `statements()`, a context that lists SQL.
 """
 
+import inspect
 import threading
 from collections import defaultdict
 from contextlib import contextmanager
@@ -130,6 +131,8 @@ def test_overlapping_attempts_write_once(backend, node):
     result = node.run(order, "overlap", 100, "200ms", id="overlap")
     until(lambda: ended["overlap"] == started["overlap"])
     assert started["overlap"] > 1
+    # A coroutine is cancelled at its timeout, whereas a thread commits for the attempt that follows.
+    assert calls["overlap"] == 1 or inspect.iscoroutinefunction(backend.write)
     assert (result, rows(backend, "overlap")) == (f"call {calls['overlap']}", 1)
 
 

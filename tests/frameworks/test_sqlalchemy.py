@@ -5,6 +5,7 @@ import inspect
 import subprocess
 import sys
 from contextlib import contextmanager
+from contextvars import Context
 
 import pytest
 import sqlalchemy as sa
@@ -12,6 +13,9 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from raftoral import UsageError, WorkflowFailed, activity, remember
+from raftoral.replay.context import ActivityContext, attempt_context
+from raftoral.replay.rules import EARLIER
+from raftoral.runtime.execution.results import PlainResults
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
@@ -208,6 +212,18 @@ def test_a_commit_whose_response_is_lost(postgres, monkeypatch, committed, reach
     else:
         assert error_of(outcome).name == "OSError"
         assert (error_of(outcome).details.get("outcome") == "unknown") is not reachable
+
+
+def test_a_result_is_checked_by_the_rules_of_its_run(local):
+    """A run of the previous release cannot store an undeclared float, so its SQL must not commit."""
+    context = ActivityContext("old", 0, "write", 1, 1, rules=EARLIER)
+    context.pulse.results = PlainResults("1")
+    contract.behaviours["x"] = lambda: 0.5
+    variables = Context()
+    variables.run(attempt_context.set, context)
+    with pytest.raises(WorkflowFailed, match="BadResult"):
+        variables.run(local.write, "x")
+    assert contract.rows(local, "x") == 0
 
 
 def test_mistakes_are_named(local):
