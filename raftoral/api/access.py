@@ -53,7 +53,7 @@ class Caller(NamedTuple):
 
     def may_filter(self, where: str) -> None:
         """Raise `Forbidden` for a filter on cells without the scope values: who may not see them may not guess them."""
-        if where:
+        if where and "values" not in self.scopes:
             from raftoral.runtime.visibility.filters import where_of  # Late: it loads the parser.
 
             if where_of(where).cells:

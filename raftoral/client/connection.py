@@ -7,6 +7,7 @@ the bytes of `raftoral.codec`, because JSON has no money, no instants and no byt
 
 from __future__ import annotations
 
+import json
 import time
 from base64 import b64decode
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -156,10 +157,11 @@ class Connection:
         try:
             data = await self._wire.read(response)
             exact = response.headers.get("content-type") == MEDIA_TYPE
-            answer = unpack_message(data) if exact else from_json(data)
+            # A node writes decimals as strings, so a number with a point is a float.
+            answer = unpack_message(data) if exact else json.loads(data)
         except httpx.TransportError as error:
             raise _problem(node, error) from None
-        except (InvalidInput, CorruptionError):
+        except (ValueError, RecursionError, CorruptionError):
             answer = None
         if isinstance(answer, dict):
             if response.is_success:

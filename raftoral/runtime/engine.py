@@ -42,7 +42,6 @@ from raftoral.runtime.cluster.settling_in import deploy_all, settle_in, until_co
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
-from raftoral.runtime.execution.port import GroupPort
 from raftoral.runtime.execution.threads import is_exiting
 from raftoral.runtime.monitoring.health import Told
 from raftoral.runtime.monitoring.state import (
@@ -55,6 +54,7 @@ from raftoral.runtime.monitoring.state import (
     warnings_now,
 )
 from raftoral.runtime.parts import Parts, real_parts
+from raftoral.runtime.port import GroupPort
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
 from raftoral.security.keys import KeyRing

@@ -13,6 +13,8 @@ from raftoral.machines.listing import Filter
 from raftoral.replay.effects import Queue, as_span
 from raftoral.replay.effects.queues import Place
 from raftoral.runtime.operations import cluster, definitions, runs, schedules
+from raftoral.runtime.operations.arguments import checked
+from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.views import SpecView
 from raftoral.values import millis_of, millis_since_epoch
 
@@ -126,12 +128,16 @@ def _show(e: Engine, op: runs.Show) -> Awaitable[RunView]:
 
 def _list(e: Engine, op: runs.List) -> Awaitable[list[RunView]]:
     cells = {path: pack(value, floats=True) for path, value in (op.attributes or {}).items()}
-    period = _millis(op.started_after), _millis(op.started_before)
-    wanted = Filter(op.status, op.name, op.version, *period, cells, op.where)
+    after, before = _millis(op.started_after), _millis(op.started_before)
+    wanted = Filter(
+        op.status, op.name, op.version, after, before and max(before, 0), cells, op.where
+    )
     return e.services.listing.page(wanted, op.limit, op.after)
 
 
 def _put_schedule(e: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
+    checked("zone", partial(Calendar, "@daily"), op.zone)
+    checked("when", Calendar, op.when)
     spec = SpecView(
         name=op.workflow,
         when=op.when,
@@ -192,7 +198,7 @@ def _table(e: Engine) -> dict[type, Any]:
         runs.Migrate.handled_by(lambda op: s.versions.migrate(op.run_id, op.version, op.other_undo)),
         runs.Resume.handled_by(lambda op: s.requests.resume(op.id, op.request, op.by)),
         runs.Retry.handled_by(lambda op: s.forking.retry(op.id, op.generation, op.new_keys, op.by)),
-        runs.Fork.handled_by(lambda op: s.forking.fork(op.id, op.position, op.new_id, op.version)),
+        runs.Fork.handled_by(lambda op: s.forking.fork(op.id, op.position, op.new_id or "", op.version)),
         runs.CompleteCallback.handled_by(lambda op: s.requests.complete_callback(op.token, op.value)),
         runs.FailCallback.handled_by(
             lambda op: s.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))

@@ -1,7 +1,7 @@
 """What one node can be asked, wired together: the requests, the lists, the subscriptions.
 
 Owns nothing but the order in which these are made, and hands them what happens in the groups. The
-engine knows this one object; `raftoral.runtime.node` reaches through it to the service it needs.
+engine knows this one object; `raftoral.runtime.handlers` gives each operation to one of its services.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Services:
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
-        self.forking = Forking(self.lookup, self.histories, self.starts, unique)
+        self.forking = Forking(self.lookup, self.histories, self.starts)
         self.schedules = Schedules(
             self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
         )

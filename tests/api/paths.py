@@ -28,6 +28,13 @@ class Parcel:
     sku: str
 
 
+@dataclass
+class Weight:
+    """A type whose schema has a float."""
+
+    kilograms: float = 0.1
+
+
 @workflow("keep", version=1, search=("kept",))
 def keep(value: Any = None) -> Flow[Any]:
     """Return the input, by which the run can be found."""
@@ -50,7 +57,7 @@ def send(parcel: Parcel) -> Flow[str]:
 
 
 @workflow("label", version=1)
-def label(sku: str) -> Flow[str]:
+def label(sku: str, weight: Weight | None = None) -> Flow[str]:
     """Take the fields of that object."""
     yield from ()
     return sku

@@ -74,7 +74,7 @@ def test_one_value_is_an_input(api):
     assert api.start_run("text", Parcel("d")).result() == "d"
     assert api.start_run("text", "e").result() == "e"
     assert api.start_run(mirror, 0).result() == 0
-    assert api.start_run(mirror, {2, 1}).result() == [1, 2]
+    assert api.start_run(mirror, {2, 1}).result() == {1, 2}
     assert api.start_run(mirror, MappingProxyType({"value": 3})).result() == 3
     with pytest.raises(errors.InvalidInput, match="valeu"):
         api.start_run(keep, {"valeu": 1})
@@ -123,6 +123,13 @@ def test_a_handle_follows_its_run(api):
         assert (last.position + len(last.events), last.complete) == (count, True)
 
 
+def test_a_schema_keeps_its_floats(api, callers):
+    """It crosses as JSON, which keeps the order of its fields."""
+    schemas = api.describe("label").schemas
+    assert repr(schemas) == repr(callers["node"].describe("label").schemas)
+    assert "0.1" in repr(schemas)
+
+
 def test_an_error_keeps_its_fields(api):
     """Whatever its name looks like."""
     with pytest.raises(errors.UpdateRefused) as raised:
@@ -155,7 +162,7 @@ BAD = [
     ("timeout", lambda api: api.wait("r", math.nan)),
     ("run_id", lambda api: api.query("..", "q")),
     ("signal", lambda api: api.signal("r", "a/b")),
-    ("payload", lambda api: api.update("r", "u", math.inf)),
+    ("payload", lambda api: api.update("r", "u", print)),
     ("reason", lambda api: api.cancel("r", reason="\ud800")),
     ("new_id", lambda api: api.fork("r", 1, new_id="")),
     ("position", lambda api: api.follow("r", position=-1)),
@@ -173,6 +180,11 @@ BAD = [
     ("definitions", lambda api: api.missing(["idle"])),
     ("version", lambda api: api.set_version("idle", 2**32, "active")),
     ("start", lambda api: api.backfill_schedule("s", NOON.replace(year=1), NOON)),
+    ("reason", lambda api: api.pause_schedule("s", reason="x" * 2_001)),
+    ("digest", lambda api: api.add_token("rft_1", "read")),
+    ("name", lambda api: api.create_token("read", name="a\nb")),
+    ("expires", lambda api: api.create_token("read", expires="0s")),
+    ("serial", lambda api: api.revoke_certificate("node.crt")),
     ("state", lambda api: api.set_version("idle", 1, "off")),
     ("queue", lambda api: api.set_queue("emails")),
     ("scopes", lambda api: api.create_token("root")),
@@ -185,6 +197,14 @@ def test_a_bad_argument_is_named(api):
     for name, call in BAD:
         with pytest.raises(errors.InvalidInput, match=rf"^{name}\b"):
             call(api)
+
+
+def test_what_only_a_node_can_check_is_named_too(api):
+    """Calendars and time zones are those of the node; a time before 1970 finds no run."""
+    for name, given in ("when", {"when": "often"}), ("zone", {"when": "@daily", "zone": "Mars"}):
+        with pytest.raises(errors.InvalidInput, match=rf"^{name}\b"):
+            api.put_schedule("s", "idle", **given)
+    assert api.list(started_before=NOON.replace(year=1)) == []
 
 
 def test_nothing_is_sent_with_a_bad_argument():

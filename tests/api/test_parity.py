@@ -28,10 +28,10 @@ NOON = datetime(2040, 1, 1, 12, tzinfo=UTC)
 TIMES = [NOON, NOON.astimezone(timezone(timedelta(hours=-5.5))) + timedelta(microseconds=1500)]
 VALUES = [
     None, True, -(2**63), "", "é\u2028\n", b"\x00", Decimal("1.10"), Money(Decimal(2), "EUR"),
-    NOON, timedelta(seconds=1.5), uuid.UUID(int=1), [[], {}], {1: (2, 3)}, Parcel("a"), {3, 1},
+    NOON, timedelta(seconds=1.5), uuid.UUID(int=1), [[], {}], {1: (2, 3)}, {3, 1},
 ]  # fmt: skip
 ODD = [
-    *VALUES, 0, 1, -1, 2**31, 2**63 - 1, 2**64, 10**400, 0.1, math.nan, "1", " ", ".", "..", "a/b", "%2F?#", "\x01",
+    *VALUES, 0, 1, -1, 2**31, 2**63 - 1, 2**64, 10**400, 0.1, Parcel("a"), math.nan, "1", " ", ".", "..", "a/b", "%2F?#", "\x01",
     "\ud800", "x" * 201, "x" * 70_000, "x" * 300_000, NOON.replace(tzinfo=None), datetime.min.replace(tzinfo=UTC),
     datetime.max.replace(tzinfo=UTC), timedelta.max, -timedelta(1), Path("missing.rwf"), object, ["a"], [None],
 ]  # fmt: skip
@@ -149,7 +149,9 @@ def outcome(api, node, method, arguments, name):
             raise
         public = sorted(each for each in vars(error).items() if each[0][0] != "_")
         found = f"raises {type(error).__name__} {error!a} {public!a}"
-    return re.sub(r"[0-9a-f]{32,}|@20\d\d-[\d:.TZ-]+", "...", found.replace(name, "own"))
+    return re.sub(
+        r"[0-9a-f]{32,}|@20\d\d-[\d:.TZ-]+|revision \d+", "...", found.replace(name, "own")
+    )
 
 
 def stable(method, result):

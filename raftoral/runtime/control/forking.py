@@ -8,15 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftoral.errors import UsageError
 from raftoral.ids import MANAGEMENT, Index, Position, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import Adopt, RetryRun
-from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
     from raftoral.runtime.visibility.lookup import Lookup
@@ -29,8 +25,6 @@ class Forking:
     lookup: Lookup
     histories: Histories
     starts: Starts
-    unique: Callable[[], str]
-    """Makes a text that is new each time."""
 
     async def retry(self, run_id: str, generation: int | None, new_keys: bool, by: str = "") -> int:
         """Let a run that ended and did not complete go on; return the generation that does.
@@ -39,8 +33,6 @@ class Forking:
         the one there is now. With ``new_keys`` no attempt has an idempotency key that was used before.
         """
         chosen = runs.check_known_id(run_id)
-        if generation is not None and not 0 <= generation <= INT_MAX:
-            raise UsageError(f"generations are counted from 0; {generation} is none")
         if generation is None:
             generation = (await self.lookup.show(chosen)).generation
         routing = self.starts.routing
@@ -49,19 +41,14 @@ class Forking:
         result = await routing.say(chosen, command, by)
         return int(result[2])
 
-    async def fork(
-        self, source_id: str, position: int, run_id: str | None, version: int | None
-    ) -> RunId:
+    async def fork(self, source_id: str, position: int, run_id: str, version: int | None) -> RunId:
         """Begin a run with the first ``position`` events of another one; return its id.
 
         It goes on under the same version, or under another one that fits those events.
         """
-        if position < 1:
-            raise UsageError(f"a fork takes over 1 event of the run or more, not {position}")
         source, events, times = await self.histories.beginning(source_id, position)
         definition = await self.starts.definitions.find(source.name, version or source.version)
-        made = f"{source_id.replace('/', '.')[:150]}-fork-{self.unique()}"
-        chosen = runs.check_run_id(run_id if run_id is not None else made)
+        chosen = runs.check_run_id(run_id)
         routing = self.starts.routing
         routing.check_room(routing.group_of(chosen))
         command = Adopt(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from raftoral.codec import bare, pack_value, unpack
 from raftoral.errors import (
@@ -22,7 +22,6 @@ from raftoral.errors import (
     UnknownDefinition,
     UnknownRun,
     UpdateRefused,
-    UsageError,
 )
 from raftoral.ids import Epoch
 from raftoral.machines import mail, runs
@@ -61,8 +60,6 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
-
-NAME_LENGTH_MAX: Final = 200
 
 
 class Answer(NamedTuple):
@@ -241,7 +238,7 @@ class Requests:
         """
         chosen = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(chosen))
-        mark = self._checked_mail("signal", name, signal_id)
+        mark = signal_id or self._unique()
         data = await self._checked_payload(chosen, "signal", name, payload)
         await self._say(chosen, Signal(chosen, name, mark, data), by)
 
@@ -262,7 +259,7 @@ class Requests:
         """
         chosen = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(chosen))
-        mark = self._checked_mail("update", name, update_id)
+        mark = update_id or self._unique()
         data = await self._checked_payload(chosen, "update", name, payload)
         result = await self._say(chosen, Update(chosen, name, mark, data), by)
         if result[1] == "answered":
@@ -359,17 +356,6 @@ class Requests:
     async def beat_callback(self, token: str) -> None:
         """Report that the holder of a token still works on it."""
         await self._say(_run_of(token), BeatCallback(token))
-
-    def _checked_mail(self, noun: str, name: str, mark: str | None) -> str:
-        """Return the id of a signal or an update, a new one if none is given."""
-        mark = mark if mark is not None else self._unique()
-        for text in (name, mark):
-            if not text or "/" in text or len(text) > NAME_LENGTH_MAX:
-                raise UsageError(
-                    f"{text!r:.60} cannot name {'an' if noun[0] == 'u' else 'a'} {noun}: use 1 to "
-                    f"{NAME_LENGTH_MAX} characters without '/'"
-                )
-        return mark
 
     async def _say(self, run_id: RunId, command: Command, by: str = "") -> Result:
         """Put a command through the log of a run's group."""

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric
 
-    from raftoral.runtime.engine import Engine
     from raftoral.runtime.execution.tally import Times
+    from raftoral.runtime.monitoring.observed import Observed
 
 ASK_S: Final = 2.0
 
 
-async def metrics_of(engine: Engine) -> str:
+async def metrics_of(engine: Observed) -> str:
     """Return the page."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
@@ -47,7 +47,7 @@ class _Collected(Collector):
         return self._metrics
 
 
-def _own(engine: Engine) -> Iterator[Metric]:
+def _own(engine: Observed) -> Iterator[Metric]:
     tally, groups, room = (
         engine.tally,
         [each.view() for each in engine.host.groups.values()],
@@ -92,7 +92,7 @@ def _own(engine: Engine) -> Iterator[Metric]:
     yield _metric("warnings code severity", "What raftoral doctor explains.", warnings)
 
 
-async def _of_cluster(engine: Engine) -> list[Metric]:
+async def _of_cluster(engine: Observed) -> list[Metric]:
     services, led = (
         engine.services,
         [gid for gid, each in engine.host.groups.items() if each.reigns],

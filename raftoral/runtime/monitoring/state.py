@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from raftoral.groups.host import Host
     from raftoral.kv import Reader
-    from raftoral.runtime.engine import Engine
+    from raftoral.runtime.monitoring.observed import Observed
     from raftoral.values import Value
 
 AFAR_S: Final = 2.0
@@ -43,7 +43,7 @@ class Groups(NamedTuple):
     owned: Counter[NodeId]
 
 
-async def groups_of_all(engine: Engine) -> Groups:
+async def groups_of_all(engine: Observed) -> Groups:
     """Return the groups that are here, and of the others what their members say."""
     routing = engine.services.routing
     here = groups_here(engine)
@@ -64,7 +64,7 @@ async def groups_of_all(engine: Engine) -> Groups:
     return Groups([*views.values()], owned)
 
 
-async def serve_groups(engine: Engine, groups: int | list[int]) -> Value:
+async def serve_groups(engine: Observed, groups: int | list[int]) -> Value:
     """Tell another node of some groups that are here."""
     asked, meant = from_wire(groups), _meant(engine)
     engine.services.routing.check_here(asked)
@@ -77,7 +77,7 @@ async def serve_groups(engine: Engine, groups: int | list[int]) -> Value:
     return told
 
 
-async def serve_lag(engine: Engine) -> Value:
+async def serve_lag(engine: Observed) -> Value:
     """Return group, member and how many committed entries it lacks, for the groups that this node leads."""
     led = [each.view() for each in engine.host.groups.values() if each.raw.is_leader]
     return [
@@ -87,18 +87,18 @@ async def serve_lag(engine: Engine) -> Value:
     ]
 
 
-def groups_here(engine: Engine) -> Groups:
+def groups_here(engine: Observed) -> Groups:
     """Return all groups as this node sees them; it takes a look at every live run here."""
     owned = sum((each.owners() for each in engine.executors.values()), Counter[NodeId]())
     return Groups(_views_here(engine), owned)
 
 
-def _views_here(engine: Engine) -> list[GroupView]:
+def _views_here(engine: Observed) -> list[GroupView]:
     return [_group_view(engine, *each) for each in sorted(_meant(engine).items())]
 
 
 def node_views(
-    engine: Engine, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NOTHING
+    engine: Observed, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NOTHING
 ) -> list[NodeView]:
     """Return every node of the cluster; ``owned`` is how many runs each of them owns.
 
@@ -155,12 +155,12 @@ def _members_of_groups(reader: Reader) -> dict[GroupId, set[NodeId]]:
     return found
 
 
-def _meant(engine: Engine) -> dict[GroupId, list[NodeId]]:
+def _meant(engine: Observed) -> dict[GroupId, list[NodeId]]:
     reader = engine.host.groups[MANAGEMENT].state
     return {MANAGEMENT: management.management_voters(reader), **management.groups(reader)}
 
 
-def _group_view(engine: Engine, group: GroupId, meant: list[NodeId]) -> GroupView:
+def _group_view(engine: Observed, group: GroupId, meant: list[NodeId]) -> GroupView:
     host = engine.host
     if group not in host.groups:
         return GroupView(group, [*meant], [], 0, 0, 0, 0, member=False, meant=sorted(meant))
@@ -192,7 +192,7 @@ def wrong_clock_ms(host: Host, node: NodeId) -> int:
     return host.peer_clocks.off_by(None if node == host.node else node)
 
 
-def waiting_for(engine: Engine) -> str:
+def waiting_for(engine: Observed) -> str:
     """Return what keeps this node from serving requests, with the nodes that it needs; else nothing."""
     host = engine.host
     known = {each.id: each for each in management.nodes(host.groups[MANAGEMENT].state)}
@@ -214,7 +214,7 @@ def waiting_for(engine: Engine) -> str:
     return "" if engine.is_settled else engine.asking
 
 
-def _plan(engine: Engine, reader: Reader) -> str:
+def _plan(engine: Observed, reader: Reader) -> str:
     """Return what the planner would do next, given what this node knows."""
     if management.cluster_format(reader) < NEEDS[MoveMember.tag]:
         return "nothing moves before the end of the upgrade; see `raftoral upgrade`"
@@ -227,17 +227,17 @@ def _plan(engine: Engine, reader: Reader) -> str:
     return f"group {move.group} moves from node {move.out} to node {move.into}: {plan.why}"
 
 
-def _seen(engine: Engine, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NOTHING) -> Seen:
+def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NOTHING) -> Seen:
     nodes, upgrade = node_views(engine, groups.owned, gaps), engine.services.releases.pending()
     return Seen(nodes, groups.views, engine.wall(), waiting_for(engine), upgrade)
 
 
-def warnings_now(engine: Engine) -> list[WarningView]:
+def warnings_now(engine: Observed) -> list[WarningView]:
     """Return what is wrong with the cluster, or soon will be, as this node sees it; cheap to ask."""
     return warnings_of(_seen(engine, Groups(_views_here(engine), Counter())))
 
 
-def _here_only(engine: Engine) -> list[WarningView]:
+def _here_only(engine: Observed) -> list[WarningView]:
     """Return what only this node knows: from its start, and of runs that it cannot go on with."""
     stuck = [
         WarningView(
@@ -250,7 +250,7 @@ def _here_only(engine: Engine) -> list[WarningView]:
     return [*engine.warnings, *stuck[:10]]
 
 
-async def cluster_view(engine: Engine) -> ClusterView:
+async def cluster_view(engine: Observed) -> ClusterView:
     """Return the cluster as a whole."""
     reader = engine.host.groups[MANAGEMENT].state
     groups, gaps, lags = await asyncio.gather(

@@ -1,13 +1,17 @@
 """The operations on the cluster: its nodes, queues, upgrades, backups, tokens and certificates."""
 
+import re
 from collections.abc import Iterable
-from typing import Annotated, Any
+from datetime import timedelta
+from typing import Annotated, Any, get_args
 
 from raftoral.runtime.operations import arguments, responses
 from raftoral.runtime.operations.arguments import Duration, Kind, Name, NewId, RequestId
 from raftoral.runtime.operations.base import Operation, Stream
 from raftoral.runtime.views import ClusterView, NodeView, QueueView, TokenView
 from raftoral.security.tokens import checked_scopes, digest_of
+
+_DURATION: Kind = get_args(Duration)[1]
 
 
 def _node(value: object) -> str:
@@ -18,6 +22,22 @@ def _scopes(value: object) -> list[str]:
     many = isinstance(value, Iterable) and not isinstance(value, str)
     check = arguments.list_of(arguments.TEXT).check if many else arguments.text
     return checked_scopes(check(value))
+
+
+def _matching(pattern: str, what: str) -> Kind:
+    def check(value: object) -> str:
+        found = arguments.text(value)
+        if not (re.fullmatch(pattern, found) and found.isprintable()):
+            raise ValueError(f"must be {what}")  # Not quoted: it may be a token, given by mistake.
+        return found
+
+    return Kind(check)
+
+
+def _lifetime(value: object) -> object:
+    if not timedelta(0) < (found := _DURATION.check(value)) <= timedelta(days=3_660):
+        raise arguments.expected("a duration of up to ten years", value)
+    return found
 
 
 def _token_id(value: object) -> str:
@@ -79,10 +99,10 @@ class Metrics(Operation[str], route="GET /metrics", scope="read"):
 class AddToken(Operation[TokenView], route="POST /v1/tokens", scope="admin", body="TokenRequest"):
     """Add a token. `digest` is the SHA-256, in hexadecimal digits, of a long random string, which is the token."""
 
-    digest: str
+    digest: Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256, as 64 hexadecimal digits")]
     scopes: Annotated[Any, Kind(_scopes, list[str])]
-    name: str = ""
-    expires: Duration = "90d"
+    name: Annotated[str, _matching(".{0,100}", "at most 100 printable characters")] = ""
+    expires: Annotated[timedelta | str, _DURATION._replace(check=_lifetime)] = "90d"
 
     def subject(self, response: TokenView) -> str:
         return f"{response.id} with {','.join(response.scopes)}"
@@ -116,4 +136,4 @@ class RevokeCertificate(
 ):
     """Revoke a certificate."""
 
-    serial: Name
+    serial: Annotated[str, _matching("[0-9a-fA-F]{1,40}", "1 to 40 hexadecimal digits")]

@@ -47,6 +47,7 @@ def _dimensions(value: Any) -> list[str]:
     return [known.check(each) for each in ",".join(words).replace(",", " ").split()]
 
 
+Reason = Annotated[str, Kind(arguments.short(2_000))]
 MailName = Annotated[str, Kind(lambda value: arguments.name(arguments.key(value)))]
 
 
@@ -349,7 +350,7 @@ class Change(Operation[None]):
     """The `reason` is recorded. Changes with the same `request` take effect once."""
 
     id: RunId
-    reason: str = ""
+    reason: Reason = ""
     request: RequestId = None
     by: Actor = ""
 
@@ -372,7 +373,7 @@ class Skip(Operation[None], route="POST /v1/runs/{id}/skip", scope="operate"):
 
     id: RunId
     step: str
-    reason: str = ""
+    reason: Reason = ""
     request: RequestId = None
     by: Actor = ""
 

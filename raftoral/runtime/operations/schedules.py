@@ -17,6 +17,7 @@ from raftoral.runtime.operations.arguments import (
     one_of,
 )
 from raftoral.runtime.operations.base import Operation, Perform
+from raftoral.runtime.operations.runs import Reason
 from raftoral.runtime.views import Overlap, ScheduleView
 
 
@@ -34,7 +35,7 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     version: int | None = None
     zone: str = "UTC"
     overlap: Annotated[Overlap, one_of(*get_args(Overlap))] = "skip"
-    start: Time | None = None
+    start: CalendarTime | None = None
     end: Time | None = None
     catch_up: Duration | None = None
 
@@ -75,7 +76,7 @@ class PauseSchedule(
     """Pause a schedule: it starts no runs."""
 
     id: NewId
-    reason: str = ""
+    reason: Reason = ""
     request: RequestId = None
     by: str = ""  # Accepted as for a run, but a schedule does not record it.
 

@@ -58,8 +58,6 @@ class Listing:
 
     async def page(self, wanted: Filter, limit: int, after: str | None) -> list[RunView]:
         """Return up to ``limit`` runs of all groups, the one started last first."""
-        if not 1 <= limit <= LIST_MAX:
-            raise UsageError(f"`limit` must be from 1 to {LIST_MAX}, not {limit}")
         if wanted.where:
             check_upgraded(self._routing, "a filter")
         last = await self._lookup.show(after, local=True) if after is not None else None

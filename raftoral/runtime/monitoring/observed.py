@@ -1,0 +1,58 @@
+"""What status and metrics read of a running node. The engine provides it."""
+
+# ruff: noqa: D102
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId, Millis, NodeId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.cluster.conditions import Condition, Conditions
+    from raftoral.runtime.cluster.releases import Releases
+    from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.definitions.versions import Versions
+    from raftoral.runtime.execution.executor import Executor
+    from raftoral.runtime.execution.tally import Tally
+    from raftoral.runtime.monitoring.comparing import Comparing
+    from raftoral.runtime.parts import Network
+    from raftoral.runtime.queues.queues import Queues
+    from raftoral.runtime.views import WarningView
+    from raftoral.runtime.visibility.counts import Counts
+
+
+class ObservedServices(Protocol):
+    """The services that are read."""
+
+    routing: Routing
+    conditions: Conditions
+    releases: Releases
+    comparing: Comparing
+    versions: Versions
+    counts: Counts
+    queues: Queues
+
+
+class Observed(Protocol):
+    """The members of `raftoral.runtime.engine.Engine` that are read; it describes them."""
+
+    config: NodeConfig
+    host: Host
+    transport: Network
+    executors: dict[GroupId, Executor]
+    tally: Tally
+    warnings: list[WarningView]
+    is_settled: bool
+    asking: str
+
+    @property
+    def services(self) -> ObservedServices: ...
+    @property
+    def node(self) -> NodeId: ...
+    @property
+    def cluster(self) -> str: ...
+    @property
+    def waiting(self) -> str: ...
+    def wall(self) -> Millis: ...
+    def condition(self) -> Condition: ...

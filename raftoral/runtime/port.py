@@ -1,0 +1,114 @@
+"""One execution group of a running node, as its executor sees it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from raftoral.errors import ProposalDropped, UnknownDefinition
+from raftoral.ids import MANAGEMENT
+from raftoral.machines import runs
+from raftoral.registry import catalog
+from raftoral.storage.room import Level
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.errors import RaftoralError
+    from raftoral.ids import GroupId, Index, Millis
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.runs import Run
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.effects.queues import Place
+    from raftoral.runtime.base.sealing import Sealer
+    from raftoral.runtime.engine import Engine
+    from raftoral.runtime.queues.permits import Permit
+
+
+class GroupPort:
+    """`raftoral.runtime.execution.port.Port` over the host of a node."""
+
+    def __init__(self, engine: Engine, group: GroupId) -> None:
+        self._engine = engine
+        self._host = engine.host
+        self._group = group
+        self._clock = asyncio.get_running_loop().time
+
+    @property
+    def reader(self) -> Reader:
+        """The group's applied state."""
+        return self._host.groups[self._group].state
+
+    def submit(self, command: bytes, tell: Callable[[Result | RaftoralError], None]) -> None:
+        """Put a command on its way into the group's log."""
+        if self._is_full():
+            tell(ProposalDropped("the disks of the group are full; this is tried again"))
+            return
+        began = self._clock()
+
+        def timed(answer: Result | RaftoralError) -> None:
+            self._engine.tally.commits.add(self._clock() - began)
+            tell(answer)
+
+        self._host.submit(self._group, command, self._engine.config.request_timeout_s, timed)
+
+    def now(self) -> Millis:
+        """Return the group's clock."""
+        return self._host.stamp_now(self._group)
+
+    def connected(self) -> bool:
+        """Return whether the group's leader was heard within an election timeout, and can write."""
+        leader = self._host.groups[self._group].leader
+        if not leader or self._is_full():
+            return False
+        limit = self._engine.config.election_timeout_s
+        return leader == self._engine.node or self._host.heard(leader) <= limit
+
+    def _is_full(self) -> bool:
+        """Return whether the group writes nothing until its disks have room again."""
+        return self._engine.services.conditions.short.get(self._group) is Level.LAST
+
+    def published(self) -> bool:
+        """Return whether the group has applied this start's `Publish`."""
+        if self._engine.config.dev and not self._engine.is_settled:
+            return False  # Its runs would be parked for code that is about to be replaced.
+        known = runs.members(self.reader).get(self._engine.node)
+        return known == (self._engine.incarnation, True)
+
+    def refusal(self, command: bytes) -> RaftoralError | None:
+        """Return why some nodes could not read a command; None if all can."""
+        return None if self._host.refusal is None else self._host.refusal(command)
+
+    def ask_permit(
+        self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
+    ) -> Permit:
+        """Have a call wait in a queue."""
+        return self._engine.services.permits.ask(place, since, told)
+
+    def definition(self, run: Run) -> Definition | None:
+        """Return the definition that the run is pinned to; None while the registry is behind."""
+        registry = self._host.groups[MANAGEMENT].state
+        found = catalog.revision(registry, run.name, run.version, run.meaning_hash)
+        if found is not None and found.runs(run.meaning_hash):
+            return found
+        if self._host.groups[MANAGEMENT].store.applied < run.catalog_index:
+            return None
+        raise UnknownDefinition(
+            f"{run.name} version {run.version} is not deployed with the meaning "
+            f"{run.meaning_hash[:12]} that the run is pinned to"
+        )
+
+    def newest(self, run: Run) -> tuple[Definition | None, Index]:
+        """Return what a new run would take, and the index of group 0 that knew it."""
+        zero = self._host.groups[MANAGEMENT]
+        return catalog.for_new_runs(zero.state, run.name, run.id), zero.store.applied
+
+    def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
+        """Return the newest code of the run's own version, and the index of group 0 that knew it."""
+        zero = self._host.groups[MANAGEMENT]
+        return catalog.find(zero.state, run.name, run.version), zero.store.applied
+
+    def sealer(self) -> Sealer:
+        """Return the codec of the cluster."""
+        return self._engine.services.routing.encryption.sealer()
