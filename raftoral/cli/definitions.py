@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
-from itertools import chain
-from typing import TYPE_CHECKING, Annotated, Final
+from itertools import chain, groupby
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.lang.differences import Difference
     from raftoral.registry.definition import Definition
+    from raftoral.registry.models import ModelChange
     from raftoral.runtime.views import DefinitionView
 
 MISFIT_KEPT: Final = 300
@@ -96,7 +97,8 @@ def deploy(
     breaking: Annotated[
         bool,
         typer.Option(
-            "--breaking", help="Accept changes that callers, or steps to undo, depend on."
+            "--breaking",
+            help="Accept changes that callers, stored values or steps to undo depend on.",
         ),
     ] = False,
     sample: Annotated[
@@ -140,7 +142,11 @@ def deploy(
         warnings = [*_warnings(http, known.values(), candidates, new)]
         for line in () if as_json else warnings:
             print(f"warning: {line}")
-        wrong = any(report.wrong for report in reports)
+        models = _models(http, known, candidates)
+        for line in () if as_json else _model_lines(models, breaking=breaking):
+            print(line)
+        unsafe = any(each.is_live and not each.change.safe for each in models)
+        wrong = any(report.wrong for report in reports) or (unsafe and not breaking)
         views: Sequence[DefinitionView] = ()
         if len(new) > 1 and not wrong and http.status().format == OLDEST:
             tell(
@@ -157,7 +163,12 @@ def deploy(
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
     if as_json:
         render.json(
-            {"deployed": [*views], "reports": [*map(_plain, reports)], "warnings": warnings}
+            {
+                "deployed": [*views],
+                "reports": [*map(_plain, reports)],
+                "warnings": warnings,
+                "models": [{"workflow": each.workflow, **each.change._asdict()} for each in models],
+            }
         )
     else:
         for view in views:
@@ -205,7 +216,7 @@ def _is_known(
     http: Client, known: Mapping[tuple[str, int], DefinitionView], new: Definition
 ) -> bool:
     """Return whether a version is deployed; exit if it is, with other code."""
-    from raftoral.registry.definition import changes
+    from raftoral.registry.definition import changed_models, changes
 
     view = known.get((new.name, new.version))
     if view is None:
@@ -216,11 +227,51 @@ def _is_known(
     if new.kind != old.kind or (
         old.text_hash != new.text_hash if new.kind == "rwf" else changes(old, new)
     ):
+        unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
+        other = changes(old, new) if new.kind == old.kind == "python" else ""
         fail(
             f"{new} is deployed with other code, so nothing is deployed; give this code a new "
             "version, or correct the old one with `raftoral amend`"
+            + "".join(f"\n  {line}" for line in unsafe or [f"another {other}"] * bool(other))
         )
     return True
+
+
+class _Model(NamedTuple):
+    """A change of a model of ``workflow``; it ``is_live`` if runs of that very version may hold the old form."""
+
+    workflow: str
+    change: ModelChange
+    is_live: bool
+
+
+def _models(
+    http: Client, known: Mapping[tuple[str, int], DefinitionView], candidates: Sequence[Candidate]
+) -> list[_Model]:
+    """Compare the models of each workflow with those of its deployed version, or of the one before."""
+    from raftoral.registry.definition import changed_models
+
+    found = []
+    for new in (each.definition for each in candidates if each.definition.kind == "python"):
+        view = known.get((new.name, new.version)) or _for_new_runs(known.values(), new.name)
+        if view is not None:
+            changed = changed_models(http.definition(view.name, view.version), new)
+            found += [_Model(str(new), each, view.version == new.version) for each in changed]
+    return found
+
+
+def _model_lines(models: Sequence[_Model], *, breaking: bool) -> Iterator[str]:
+    for workflow, its in groupby(models, lambda each: each.workflow):
+        yield f"{workflow}: its models have changed"
+        refused = False
+        for _, change, is_live in its:
+            yield f"  {'safe' if change.safe else 'NOT SAFE' if is_live else 'new':<10} {change}"
+            refused |= is_live and not change.safe and not breaking
+        if refused:
+            yield (
+                "  REFUSED    runs that hold the old form would be parked. Give the changed class a new name "
+                "and the workflow a new version; if no run holds it, add --breaking"
+            )
 
 
 def _for_new_runs(views: Iterable[DefinitionView], name: str) -> DefinitionView | None:

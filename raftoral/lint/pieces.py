@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lint.allowed import first_line
 from raftoral.lint.indirect import Piece, Reach, is_apart
+from raftoral.lint.models import Member, Model
 from raftoral.lint.modules import Class, Function, Variable
 from raftoral.lint.normal import normal, normal_workflow
 from raftoral.lint.uses import maker_of
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Target
 
 _Digests: TypeAlias = tuple[tuple[str, bytes], ...]
+_Models: TypeAlias = tuple[tuple[str, tuple[Member, ...]], ...]
 _Resolve: TypeAlias = "Callable[[ast.expr], Target | None]"
 _Kinds: TypeAlias = tuple[type[Function] | type[Variable], ...]
 
@@ -43,10 +45,11 @@ def pieces_of(read: Sequence[Names]) -> _Digests:
     return _digests(_named(read))
 
 
-def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests]:
-    """Return `pieces_of` with the code that is reached indirectly, and the special methods of each class.
+def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
+    """Return `pieces_of` with the code that is reached indirectly, the special methods of each class, and the models.
 
-    The second is a digest of their names by the name of the class, to notice one that is added.
+    A model is several pieces here, see `raftoral.lint.models`. The second is a digest of the methods' names by the
+    name of the class, to notice one that is added. The third has the fields of all models that the workflow meets.
     """
     found = _named(read)
     reach = Reach(read, found)
@@ -57,7 +60,17 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests]:
         for owner, names in reach.specials.items()
         if owner not in found
     }
-    return _digests(found) + facts, tuple(specials)
+    classes = [*reach.specials, *(piece for piece in found if isinstance(piece, Class))]
+    models = {each: model for each in classes if (model := Model(each, read[0])).is_model}
+    code = [node for piece in found for node in _code(piece)]
+    fields = tuple(
+        (f"{owner.module.name}.{name}", _digest(line))
+        for owner, model in models.items()
+        if found.pop(owner, None)
+        for name, line in model.lines(_bare(owner), code)
+    )
+    listed = tuple((owner.node.name, tuple(model.members())) for owner, model in models.items())
+    return _digests(found) + facts + fields, tuple(specials), listed
 
 
 def _named(read: Sequence[Names]) -> dict[Piece, str]:
@@ -168,9 +181,13 @@ def _code(piece: Piece) -> list[ast.AST]:
         case Variable():
             return [*piece.statements]
         case Class():
-            bare = copy(piece.node)
-            bare.body = [one for one in bare.body if not _is_method(one)]
-            return [bare]
+            return [_bare(piece)]
+
+
+def _bare(owner: Class) -> ast.ClassDef:
+    bare = copy(owner.node)
+    bare.body = [one for one in bare.body if not _is_method(one)]
+    return bare
 
 
 def _is_method(statement: ast.stmt) -> bool:

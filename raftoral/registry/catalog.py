@@ -18,7 +18,14 @@ from zlib import crc32
 
 from raftoral.codec import pack_record, trimmed, unpack_record
 from raftoral.errors import CorruptionError, UsageError
-from raftoral.registry.definition import KINDS, SOURCE_BYTES_MAX, Definition, Interface, changes
+from raftoral.registry.definition import (
+    KINDS,
+    SOURCE_BYTES_MAX,
+    Definition,
+    Interface,
+    changes,
+    with_models,
+)
 from raftoral.replay.effects import check_key
 
 if TYPE_CHECKING:
@@ -201,6 +208,12 @@ def add_all(
                 f"{now or each.name} was deployed while this was checked; check {each} against it: repeat the "
                 "command"
             )
+    for each in new:
+        # The next deploy compares its models with these.
+        if (known := find(txn, each.name, each.version)) and (
+            kept := with_models(known, each)
+        ) != known:
+            txn.put(_key(each.name, each.version), kept.encode())
     found = dict(zip(new, checks, strict=False))
     for each in missing:
         state = DRAFT if each.kind == "python" else begins.state

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from raftoral.codec import UNREADABLE, pack_record, record_reader, trimmed, unpack_record
 from raftoral.errors import CorruptionError, UsageError
+from raftoral.registry.models import ModelChange, Models, model_changes
 
 if TYPE_CHECKING:
     from raftoral.lang.compile import WorkflowUnit
@@ -208,11 +209,13 @@ class Reach(NamedTuple):
     """All code of a Python workflow, with what it runs indirectly (`raftoral.lint.indirect`).
 
     Its ``pieces`` take the place of those of the `Interface`. ``specials`` has, by the name of a class whose
-    objects come to the workflow, a digest of the names of its special methods.
+    objects come to the workflow, a digest of the names of its special methods. ``models`` are the fields of
+    those classes when it was last deployed; they are not part of its meaning.
     """
 
     pieces: Pieces
     specials: Pieces = ()
+    models: Models = ()
 
     @classmethod
     def of(cls, definition: Definition) -> Reach:
@@ -242,13 +245,40 @@ def changes(deployed: Definition, here: Definition) -> str:
         return "" if is_same_code(deployed.source, here.source) else f"`{deployed.name}`"
     was, now = Reach.of(deployed), Reach.of(here)
     known = {digest for _, digest in (*new.pieces, *now.pieces)}
-    found = [f"`{name}`" for name, digest in was.pieces if digest not in known]
+    names = [name for name, digest in was.pieces if digest not in known]
+    if names:  # Of a model that has changed, name the field.
+        unsafe = [each.field for each in model_changes(was.models, now.models) if not each.safe]
+        fields = {field.partition(".")[0]: field.partition(".")[2] for field in reversed(unsafe)}
+        names = [
+            f"{name}.{field}" if (field := fields.get(name.rpartition(".")[2])) else name
+            for name in names
+        ]
+    found = [f"`{name}`" for name in dict.fromkeys(names)]
     classes = dict(now.specials)  # One that is gone was only named in a type hint.
     added = [each for each in was.specials if each[0] in classes and each not in now.specials]
     found = found or [f"`{name}`" for name, _ in added]
     options = ("search", "raises", "retention", "id_retention")
     found += [f"`{name}`" for name in options if getattr(old, name) != getattr(new, name)]
     return " and ".join(found[:3])
+
+
+def changed_models(deployed: Definition, here: Definition) -> list[ModelChange]:
+    """Return how the models of a Python workflow differ from those that it was last deployed with."""
+    if not deployed.kind == here.kind == "python":
+        return []
+    return model_changes(Reach.of(deployed).models, Reach.of(here).models)
+
+
+def with_models(deployed: Definition, here: Definition) -> Definition:
+    """Return a deployed definition with the models of the same code as it is ``here``."""
+    if (
+        not here.reach
+        or not deployed.kind == here.kind == "python"
+        or not Interface.of(deployed).pieces
+    ):
+        return deployed
+    reach = Reach.of(deployed)._replace(models=Reach.of(here).models)
+    return replace(deployed, reach=pack_record(reach))
 
 
 def declared_errors(definition: Definition) -> list[str]:

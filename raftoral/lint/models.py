@@ -1,0 +1,251 @@
+"""The fields of a project's models and the members of its enums, read from the source.
+
+A version records them one by one, so that adding one with a default, reordering them or changing a limit
+leaves the version as it is. What does change the behaviour of the workflow is still part of a digest.
+"""
+
+from __future__ import annotations
+
+import ast
+from copy import copy
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.lint.modules import Class
+from raftoral.lint.names import Outside
+from raftoral.lint.normal import normal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.lint.kinds import Names
+
+REQUIRED: Final = "required"
+CONSTANT: Final = "constant"
+COMPUTED: Final = "computed"
+MEMBER: Final = "member"
+
+_FIELD_CALLS: Final = frozenset({"Field", "field", "ib", "attrib", "PrivateAttr"})
+_FACTORIES: Final = ("default_factory", "factory")
+_LIMITS: Final = frozenset(
+    {
+        "gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "max_digits",
+        "decimal_places", "allow_inf_nan", "strict", "validator", "title", "description", "examples",
+        "deprecated", "json_schema_extra", "metadata", "doc",
+    }
+)  # fmt: skip
+"""The options of a field that only refuse values or describe them."""
+_EMPTY: Final = (
+    "list",
+    "dict",
+    "set",
+    "frozenset",
+    "tuple",
+    "str",
+    "bytes",
+    "int",
+    "float",
+    "bool",
+)
+_CALLERS: Final = frozenset({"map", "starmap", "partial"})
+
+
+class Member(NamedTuple):
+    """A field, or a member of an enum. ``sort`` is one of the four above; ``text`` its type, or its value."""
+
+    name: str
+    text: str
+    sort: str
+
+
+class Model:
+    """A class of fields or an enum, with what its bases in the project add."""
+
+    def __init__(self, owner: Class, top: Names) -> None:
+        self._top = top
+        self._lineage = _lineage(owner, top)
+        bases = [(each.module, base) for each in self._lineage for base in each.node.bases]
+        found = [top.top(module, _unsubscripted(base)) for module, base in bases]
+        self._outside = {each.dotted for each in found if isinstance(each, Outside)}
+        self._is_enum = any(name.startswith("enum.") for name in self._outside)
+        decorators = {_last(each) for one in self._lineage for each in one.node.decorator_list}
+        self.is_model = (
+            self._is_enum
+            or bool(decorators & {"dataclass", "define", "frozen", "mutable", "s", "attrs"})
+            or any(_is_model_base(name) for name in self._outside)
+        )
+
+    def members(self) -> list[Member]:
+        """Return the fields in their order, inherited ones too; or the members of an enum."""
+        found: dict[str, Member] = {}
+        for each in reversed(self._lineage):
+            total = not any(_is_not_total(one) for one in each.node.keywords)
+            for name, statement in self._declared(each.node):
+                found[name] = self._member(name, statement, each, len(found), total=total)
+        return [*found.values()]
+
+    def lines(self, bare: ast.ClassDef, code: Sequence[ast.AST]) -> Iterator[tuple[str, str]]:
+        """Yield name and line of each piece. ``bare`` is the class without methods, ``code`` all that may call it."""
+        name, own = bare.name, dict(self._declared(bare))
+        members = {each.name: each for each in self.members()}
+        rest = copy(bare)
+        rest.body = [each for each in bare.body if each not in own.values()]
+        needed = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
+        yield name, f"{name} {normal(rest)} {needed}"
+        for key, statement in own.items():
+            place = members[key].text if _is_automatic(statement.value) else ""
+            yield f"{name}.{key}", f"{name}.{key} {normal(*_meant(statement.value))} {place}"
+        # Where arguments go by position, the order of the fields is part of the code.
+        is_tuple = any(each.endswith(".NamedTuple") for each in self._outside)
+        count = len(members) if is_tuple else 0 if self._is_enum else _positions(name, code)
+        for at, key in enumerate([*members][:count]):
+            yield f"{name}.{key}", f"{name} {at} {key}"
+
+    def _declared(self, node: ast.ClassDef) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
+        for statement in node.body:
+            match statement:
+                case ast.AnnAssign(ast.Name(name), note) if name != "model_config":
+                    if not {"ClassVar", "KW_ONLY"} & {
+                        _last(each) for each in ast.walk(_parsed(note))
+                    }:
+                        yield name, statement
+                case ast.Assign([ast.Name(name)], value) if not name.startswith("_"):
+                    if self._is_enum or _is_field_call(value):
+                        yield name, statement
+                case _:
+                    pass
+
+    def _member(
+        self,
+        name: str,
+        statement: ast.Assign | ast.AnnAssign,
+        owner: Class,
+        at: int,
+        *,
+        total: bool,
+    ) -> Member:
+        if self._is_enum:
+            if _is_automatic(statement.value):
+                return Member(name, name if "enum.StrEnum" in self._outside else f"#{at}", MEMBER)
+            return Member(name, ast.unparse(statement.value or ast.Constant(None)), MEMBER)
+        note = _parsed(statement.annotation) if isinstance(statement, ast.AnnAssign) else None
+        text = "Any" if note is None else ast.unparse(note)
+        if any(each.endswith(".TypedDict") for each in self._outside):
+            optional = text.startswith("NotRequired[") or not (
+                total or text.startswith("Required[")
+            )
+            return Member(name, text, CONSTANT if optional else REQUIRED)
+        calls = [each for each in ast.walk(note) if _is_field_call(each)] if note else []
+        for value in (statement.value, *calls):
+            default, factory = _default(value)
+            if factory is not None:
+                return Member(
+                    name, text, CONSTANT if self._makes_constant(factory, owner) else COMPUTED
+                )
+            if default is not None:
+                return Member(name, text, CONSTANT)
+        return Member(name, text, CONSTANT if name.startswith("_") else REQUIRED)
+
+    def _makes_constant(self, factory: ast.expr, owner: Class) -> bool:
+        """Return whether a default factory makes the same value each time, as `raftoral.convert.layouts` judges."""
+        if isinstance(factory, ast.Lambda):
+            return not any(isinstance(each, ast.Name) for each in ast.walk(factory.body))
+        found = self._top.top(owner.module, factory)
+        if isinstance(found, Class):
+            inner = Model(found, self._top)
+            return found is not owner and all(each.sort == CONSTANT for each in inner.members())
+        return _last(factory) in _EMPTY
+
+
+def _lineage(owner: Class, top: Names) -> list[Class]:
+    """Return a class and its bases in the project."""
+    found = [owner]
+    for each in found:
+        bases = (top.top(each.module, _unsubscripted(base)) for base in each.node.bases)
+        found += [base for base in bases if isinstance(base, Class) and base not in found]
+    return found
+
+
+def _is_model_base(dotted: str) -> bool:
+    library, _, name = dotted.rpartition(".")
+    is_library = library.partition(".")[0] in ("pydantic", "msgspec", "sqlmodel", "ninja")
+    return is_library or name in ("TypedDict", "NamedTuple")
+
+
+def _unsubscripted(node: ast.expr) -> ast.expr:
+    return node.value if isinstance(node, ast.Subscript) else node
+
+
+def _last(node: ast.AST) -> str:
+    """Return the last name of ``a.b``, ``b`` or ``b(...)``; empty for anything else."""
+    match node:
+        case ast.Name(name) | ast.Attribute(attr=name):
+            return name
+        case ast.Call(func) | ast.Subscript(func):
+            return _last(func)
+        case _:
+            return ""
+
+
+def _parsed(note: ast.expr) -> ast.expr:
+    """Return an annotation that may be written as text."""
+    if isinstance(note, ast.Constant) and isinstance(note.value, str):
+        try:
+            return ast.parse(note.value, mode="eval").body
+        except SyntaxError:
+            pass
+    return note
+
+
+def _is_not_total(keyword: ast.keyword) -> bool:
+    return keyword.arg == "total" and getattr(keyword.value, "value", None) is False
+
+
+def _is_field_call(value: ast.AST | None) -> bool:
+    return isinstance(value, ast.Call) and _last(value) in _FIELD_CALLS
+
+
+def _is_automatic(value: ast.expr | None) -> bool:
+    return isinstance(value, ast.Call) and _last(value) == "auto"
+
+
+def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
+    """Return the default that a field is declared with, and its default factory."""
+    if isinstance(value, ast.Call) and _is_field_call(value):
+        named = {each.arg: each.value for each in value.keywords}
+        if factory := next((named[name] for name in _FACTORIES if name in named), None):
+            return None, factory
+        value = named.get("default", next(iter(value.args), None))
+    if isinstance(value, ast.Call) and _last(value) == "Factory" and value.args:
+        return None, value.args[0]
+    is_none = isinstance(value, ast.Constant) and value.value is Ellipsis
+    return (None if is_none else value), None
+
+
+def _meant(value: ast.expr | None) -> list[ast.AST | None]:
+    """Return what of a field's declaration decides the objects that a workflow makes: all but its limits."""
+    if not isinstance(value, ast.Call) or not _is_field_call(value):
+        return [*_default(value)]
+    apart = {*_LIMITS, *_FACTORIES, "default"}
+    options = sorted(
+        (each for each in value.keywords if each.arg not in apart), key=lambda each: each.arg or ""
+    )
+    return [*_default(value), *options]
+
+
+def _positions(name: str, code: Sequence[ast.AST]) -> int | None:
+    """Return how many fields of a class some code gives or matches by position; None for any number."""
+    most = 0
+    for node in (node for tree in code for node in ast.walk(tree)):
+        match node:
+            case ast.Call(func, given) | ast.MatchClass(func, given) if _last(func) in (
+                name,
+                "cls",
+            ):
+                if any(isinstance(each, ast.Starred) for each in given):
+                    return None
+                most = max(most, len(given))
+            case ast.Call(func, [first, *_]) if _last(func) in _CALLERS and _last(first) == name:
+                return None
+            case _:
+                pass
+    return most

@@ -1,0 +1,149 @@
+"""How the models of a Python workflow differ from those that were deployed, and whether stored values survive it.
+
+It compares what `raftoral.lint.models` read from the source, so it needs neither code.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+Models: TypeAlias = tuple[tuple[str, tuple[tuple[str, str, str], ...]], ...]
+"""The name of each class, and its `raftoral.lint.models.Member` s."""
+
+_LIMITED: Final = re.compile(r"con([a-z]+)|(?:Strict|Finite|(?:Non)?(?:Positive|Negative))(\w+)")
+_WRAPPERS: Final = ("Annotated", "Final", "Required", "NotRequired", "ReadOnly")
+_OTHER_NAMES: Final = {"List", "Dict", "Set", "FrozenSet", "Tuple"}
+_WIDER: Final = {
+    "int": ("float",),
+    "list": ("Sequence", "MutableSequence", "Collection", "Iterable"),
+    "dict": ("Mapping", "MutableMapping"),
+}
+_PLAIN: Final = frozenset(
+    {"None", "bool", "int", "float", "str", "bytes", "list", "dict", "Literal"}
+)
+
+
+class ModelChange(NamedTuple):
+    """One change of one field or member, called ``Order.count``."""
+
+    field: str
+    what: str
+    safe: bool
+
+    def __str__(self) -> str:
+        return f"`{self.field}` {self.what}"
+
+
+def model_changes(deployed: Models, here: Models) -> list[ModelChange]:
+    """Return the changes of the classes that both have, the unsafe ones first."""
+    now, found = dict(here), list[ModelChange]()
+    for name, members in deployed:
+        if name in now and sum(each == name for each, _ in (*deployed, *here)) == 2:
+            found += _changes(name, _by_name(members), _by_name(now[name]))
+    return sorted(found, key=lambda change: change.safe)
+
+
+def _by_name(members: tuple[tuple[str, str, str], ...]) -> dict[str, tuple[str, str]]:
+    return {name: (text, sort) for name, text, sort in members}
+
+
+def _changes(
+    owner: str, old: dict[str, tuple[str, str]], new: dict[str, tuple[str, str]]
+) -> Iterator[ModelChange]:
+    for name, (was, sort) in old.items():
+        field = f"{owner}.{name}"
+        if name not in new:
+            yield ModelChange(field, "is removed or renamed", safe=False)
+        elif (now := new[name][0]) != was and sort == "member":
+            yield ModelChange(field, "has another value", safe=False)
+        elif now != was and not _is_within(_type(was), _type(now)):
+            yield ModelChange(field, f"changes from `{was}` to `{now}`", safe=False)
+        elif now != was and not _is_within(_type(now), _type(was)):
+            yield ModelChange(field, f"is widened to `{now}`", safe=True)
+        elif sort == "constant" and new[name][1] != sort:
+            yield ModelChange(field, "loses its constant default", safe=False)
+    for name in [each for each in new if each not in old]:
+        what, safe = _ADDED[new[name][1]]
+        yield ModelChange(f"{owner}.{name}", what, safe)
+
+
+_ADDED: Final = {
+    "member": ("is a new member", True),
+    "constant": ("is a new field with a default", True),
+    "computed": ("is a new field whose default is computed", False),
+    "required": ("is a new field without a default", False),
+}
+
+
+# ------------------------------------------------------------------ types as they are written
+class _Type(NamedTuple):
+    """One member of a union: ``dict[str, int]`` has two parts, each a union itself."""
+
+    name: str
+    parts: tuple[list[_Type], ...] = ()
+
+
+def _type(text: str) -> list[_Type]:
+    try:
+        return _members(ast.parse(text, mode="eval").body)
+    except SyntaxError:
+        return [_Type(text)]
+
+
+def _members(node: ast.expr) -> list[_Type]:
+    match node:
+        case ast.BinOp(left, ast.BitOr(), right):
+            return _members(left) + _members(right)
+        case ast.Constant(str(text)):
+            return _type(text)
+        case ast.Subscript(outer, inner):
+            return _generic(_name(outer), inner.elts if isinstance(inner, ast.Tuple) else [inner])
+        case _:
+            return [_Type(_name(node))]
+
+
+def _generic(name: str, given: list[ast.expr]) -> list[_Type]:
+    if name == "Literal":
+        return [_Type(name, ([_Type(ast.unparse(each))],)) for each in given]
+    if name in _WRAPPERS:
+        return _members(given[0])
+    if name in ("Union", "Optional"):
+        return [each for one in given for each in _members(one)] + [_Type("None")] * (
+            name == "Optional"
+        )
+    return [_Type(name, tuple(map(_members, given)))]
+
+
+def _name(node: ast.expr) -> str:
+    """Return the name of a type without its module and its limits: ``int`` for ``conint(gt=0)``."""
+    name = (
+        ast.unparse(node.func if isinstance(node, ast.Call) else node).rpartition(".")[2] or "..."
+    )
+    if limited := _LIMITED.fullmatch(name):
+        return (limited[1] or limited[2]).lower()
+    return name.lower() if name in _OTHER_NAMES else name
+
+
+def _is_within(narrow: list[_Type], wide: list[_Type]) -> bool:
+    """Return whether every value of one union is one of the other."""
+    return all(any(_covers(other, each) for other in wide) for each in narrow)
+
+
+def _covers(wide: _Type, narrow: _Type) -> bool:
+    if wide.name in ("Any", "object"):
+        # Without a declared class an object would come back as plain data.
+        inside = narrow.name == "Literal" or all(_is_within(part, [wide]) for part in narrow.parts)
+        return narrow.name in (*_PLAIN, "Any", "object") and inside
+    if narrow.name == "Literal" and wide.name != narrow.name:
+        text = narrow.parts[0][0].name
+        return wide.name == (
+            "int" if text.lstrip("-").isdecimal() else "str" if text[0] in "'\"" else ""
+        )
+    if wide.name != narrow.name and wide.name not in _WIDER.get(narrow.name, ()):
+        return False
+    return len(wide.parts) == len(narrow.parts) and all(map(_is_within, narrow.parts, wide.parts))
