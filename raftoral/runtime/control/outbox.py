@@ -27,8 +27,6 @@ from raftoral.errors import (
 )
 from raftoral.machines import children, outbox
 from raftoral.machines.commands import (
-    RESUME,
-    RESUME_ANEW,
     Delivered,
     Many,
     NotBegun,
@@ -257,12 +255,6 @@ class _Lane:
         if encrypted:
             given = await self._source.routing.encryption.open(given)
         try:
-            rules = None
-            if begin.policy in (
-                RESUME,
-                RESUME_ANEW,
-            ):  # The child is there, perhaps since before an upgrade.
-                rules = await self._source.starts.rules_for(begin.run_id, self._source.lookup)
             start = await self._source.starts.command(
                 begin.run_id,
                 begin.name,
@@ -270,7 +262,6 @@ class _Lane:
                 given,
                 policy=begin.policy,
                 parent=begin.parent,
-                rules=rules,
             )
             if encrypted:
                 start = replace(

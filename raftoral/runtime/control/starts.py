@@ -15,7 +15,7 @@ from raftoral.convert import is_from_elsewhere
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownDefinition, UnknownRun
 from raftoral.ids import MANAGEMENT, Index, Millis, RunId, Version
 from raftoral.machines import management
-from raftoral.machines.commands import JOIN, StartRun
+from raftoral.machines.commands import JOIN, RESUME, RESUME_ANEW, StartRun
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
 from raftoral.replay.rules import CURRENT, EARLIER, Rules, for_new_runs
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.definitions.deploying import Deploying
-    from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
 
 
@@ -58,6 +57,8 @@ class Starts:
         Raises `UnknownDefinition` or `InvalidInput`, or `Unavailable` if no node can say which.
         """
         definition = await self.definitions.find(name, version, run_id)
+        if policy in (RESUME, RESUME_ANEW):  # The child exists, perhaps since before an upgrade.
+            rules = await self.rules_for(run_id)
         rules = rules or self.rules()
         checked = await self._checked(run_id, definition, given, rules)
         return StartRun(
@@ -113,11 +114,17 @@ class Starts:
         """Return the rules of a run that starts now."""
         return for_new_runs(management.cluster_format(self.routing.topology))
 
-    async def rules_for(self, run_id: RunId, lookup: Lookup) -> Rules:
+    async def rules_for(self, run_id: RunId, _lookup: object = None) -> Rules:
         """Return the rules by which a start has to store its input to join that run, if there is one."""
         if self.rules() is CURRENT:
             with suppress(UnknownRun, ResultExpired):
-                return CURRENT if await lookup.rules(run_id) is CURRENT else EARLIER
+                group, routing = self.routing.group_of(run_id), self.routing
+                number = await (
+                    routing.call(routing.node, "run.rules", [run_id])
+                    if routing.is_here(group)
+                    else routing.ask(group, "run.rules", [run_id])
+                )
+                return CURRENT if number == CURRENT.number else EARLIER
         return self.rules()
 
     def retention(self, definition: Definition) -> tuple[Millis, Millis]:

@@ -142,13 +142,6 @@ class Lookup:
         newest = management.cluster_format(self._routing.topology) >= 3
         return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
 
-    async def rules(self, run_id: RunId) -> Rules:
-        """Return the rules that a run follows. Only nodes of format 3 respond."""
-        group = self._routing.group_of(run_id)
-        if not self._routing.is_here(group):
-            return rules_of(cast("int", await self._routing.ask(group, "run.rules", [run_id])))
-        return self.rules_of(group, await self.find(group, run_id))
-
     def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
         """Return the rules of a run of a group that is here."""
         started = decode(runs.event(self._routing.state(group), run, Position(0)))
