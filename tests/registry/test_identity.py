@@ -143,7 +143,7 @@ def test_what_changes_no_run_is_the_same_code(
         ("50, 2", "50, 3", "shop_rules.BASE` and `shop_rules.MORE"),
         ("value + 1", "value + 2", "shop_rules.plus"),
         ("// 10 * 10", "// 5 * 5", "shop_rules.rounded"),
-        ('"EUR"', '"USD"', "shop_rules.Receipt"),
+        ('"EUR"', '"USD"', "shop_rules.Receipt.currency"),
         ("{self.due} {", "{self.due}{", "shop_rules.Receipt.text"),
         ('search=("status",)', "search=()", "search"),
         ('search=("status",)', 'search=("status",), raises=(KeyError,)', "raises"),
@@ -164,7 +164,8 @@ def test_a_release_that_follows_one_function_more_runs_what_is_deployed(
     """What only this node counts is no change, as long as all that was deployed is here."""
     here = define()
     known = Interface.of(here)
-    deployed = replace(here, meaning_hash="", ir=known._replace(pieces=known.pieces[:3]).encode())
+    fewer = known._replace(pieces=known.pieces[:3]).encode()
+    deployed = replace(here, meaning_hash="", ir=fewer, reach=b"")
     assert changes(deployed, here) == ""
     assert changes(here, deployed) != ""
 
