@@ -72,9 +72,9 @@ def test_a_node_on_an_older_copy_of_its_disk_stops_and_says_what_to_do(tmp_path:
         rmtree(folders[2])
         (tmp_path / "copy").rename(folders[2])
         first, second = await started(0, 1)
-        (third,) = await started(2)
+        third = node(2)
         with pytest.raises(CorruptionError, match=r"an older copy.*raftoral nodes remove 3"):
-            raise await third.failed()
+            raise await (await third.start()).failed()  # During its start, or just after it.
         for each in (first, second, third):
             await each.stop()
 
