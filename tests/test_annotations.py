@@ -41,6 +41,15 @@ def order(given: Order, invoice: Invoice | None = None) -> Flow[Order]:
     found = yield from Compute("find", find, [given.item])
     return Order(found.item + "!")
 
+@activity("draft")
+def draft() -> Invoice:
+    return Order("draft")
+
+@workflow("forward", version=1)
+def forward(invoice: Invoice) -> Flow[Invoice]:
+    drafted = yield from Compute("draft", draft)
+    return Order(invoice["item"] + drafted["item"])
+
 @workflow("declined", version=1)
 def declined() -> Flow[None]:
     yield from Compute("decline", decline)
@@ -79,6 +88,11 @@ def test_the_other_annotations_keep_their_types(app):
     assert hints_of(app.order.function)["invoice"] is Any
     assert str(hints_of(app.Order)["due"]).count("datetime.date") == 1
     assert ALL_OR_NOTHING.of(app.order.function) == {}
+
+
+def test_objects_of_a_type_that_is_missing_come_back_as_plain_data(app):
+    """As input, activity result and run result."""
+    assert run(app.forward, app.Order("a "), real=True).result["item"] == "a draft"
 
 
 def test_an_error_keeps_its_fields(app):

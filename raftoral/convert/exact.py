@@ -17,6 +17,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.convert.classes import AS_STORED, BARE, custom_of
+from raftoral.convert.hints import UNRESOLVED
 from raftoral.convert.layouts import COMPUTED, layout_of
 from raftoral.convert.places import Unfit, Unreadable, step_to
 from raftoral.convert.restoring import ENTERING, LENIENT, STRICT, reader_of
@@ -75,6 +76,8 @@ class Values:
         """Return the stored form of a value that comes back as ``kind``; raw data is validated here, once."""
         if (kind is Any or type(value) is kind) and _is_plain(value):
             return value  # type: ignore[return-value]
+        if kind is UNRESOLVED:
+            return self.data(value, at)
         return _guarded(at, _admitted, value, kind)[0]  # type: ignore[no-any-return]
 
     def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:

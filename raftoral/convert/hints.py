@@ -10,7 +10,7 @@ from dataclasses import is_dataclass
 from enum import Enum
 from typing import Any, Final
 
-from raftoral.convert.annotations import resolve
+from raftoral.convert.annotations import Resolved, resolve
 from raftoral.convert.classes import ATOMS, custom_of
 
 
@@ -35,16 +35,25 @@ def shape(kind: Any) -> str:
     return f"{type_text(kind)}({', '.join(inner)})" if inner else type_text(kind)
 
 
+UNRESOLVED: Final[Any] = object()
+"""In place of a type to store a value by: it is declared but not to be found, so objects are kept as plain data."""
+
+
 class Hints:
     """The types that functions and classes declare, as ``read`` finds them."""
 
-    def __init__(self, read: Callable[[Any], Mapping[str, Any]]) -> None:
+    def __init__(self, read: Callable[[Any], Resolved]) -> None:
         # Bounded, since each object's bound method is a key of its own.
         cached = functools.lru_cache(maxsize=16_384)
-        self.of = cached(read)
+        self._read = cached(read)
+        self.of: Callable[[Any], Mapping[str, Any]] = cached(lambda owner: self._read(owner).hints)
         self.result_type = cached(self._result_type)
         self.takes_float = cached(self._takes_float)
         self.mentions_float = cached(self._mentions_float)
+
+    def to_store(self, function: Callable[..., Any], name: str, kind: Any) -> Any:
+        """Return ``kind``, the type of a parameter or of ``"return"``; `UNRESOLVED` if its annotation is."""
+        return UNRESOLVED if kind is Any and name in self._read(function).missing else kind
 
     def _result_type(self, function: Callable[..., Any]) -> Any:
         """Return the type that an activity's result comes back as: its return annotation."""
@@ -90,14 +99,14 @@ def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[A
             waiting.append(typing.get_origin(part))
 
 
-def _all_or_nothing(owner: Any) -> Mapping[str, Any]:
+def _all_or_nothing(owner: Any) -> Resolved:
     try:
-        return typing.get_type_hints(owner)
+        return Resolved(typing.get_type_hints(owner), {})
     except (NameError, TypeError, AttributeError, SyntaxError):
-        return {}
+        return Resolved({}, {})
 
 
-EACH_ALONE: Final = Hints(lambda owner: resolve(owner).hints)
+EACH_ALONE: Final = Hints(resolve)
 """An annotation that cannot be resolved is `Any`, and the others keep their types."""
 
 ALL_OR_NOTHING: Final = Hints(_all_or_nothing)

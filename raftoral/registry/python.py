@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
@@ -38,7 +39,8 @@ class PythonBody:
     @property
     def returns(self) -> Any:
         """The type that the workflow declares for its result."""
-        return self.rules.hints.flow_result(self.workflow.function)
+        hints, function = self.rules.hints, self.workflow.function
+        return hints.to_store(function, "return", hints.flow_result(function))
 
     def new_input(self, given: object) -> Value:
         """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
@@ -98,8 +100,9 @@ def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
         given = [given] if takes_one else rules.values.fields(given)
     bound = _bind(workflow, given)
     bound.apply_defaults()
+    to_store = partial(rules.hints.to_store, workflow.function)
     return {
-        name: rules.values.stored(value, kinds.get(name, Any), f"input.{name}")
+        name: rules.values.stored(value, to_store(name, kinds.get(name, Any)), f"input.{name}")
         for name, value in bound.arguments.items()
     }
 

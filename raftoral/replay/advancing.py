@@ -52,7 +52,7 @@ from raftoral.replay.effects.sagas import (
     TakenBack,
     remaining,
 )
-from raftoral.replay.failures import as_error
+from raftoral.replay.failures import thrown
 from raftoral.replay.history import (
     BranchesClosed,
     BranchesOpened,
@@ -302,7 +302,7 @@ class Advancing:
             self._ended_with = value, CompensationFailed(self._not_undone.values(), None)
         error = remaining(error, self._not_undone.values())
         if error is not None:
-            data = failed_bytes(error, explained=self.rules.explains_failures)
+            data = failed_bytes(error, self.rules)
         else:
             assert self.body is not None
             data = end_bytes(value, self.body.returns, self.rules, floats=self.body.floats)
@@ -512,7 +512,7 @@ class Advancing:
         arrived = self._arrived.get(path)
         if arrived is not None:
             if not arrived.ok:
-                raise as_error(arrived.value)
+                raise thrown(arrived.value)
             return self._read(arrived, kind)
         branch.blocked = self.waits[path]
         self._owners[path] = branch

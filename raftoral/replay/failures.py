@@ -6,11 +6,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import VALUE_BYTES_MAX, pack_value
-from raftoral.convert import to_plain
+from raftoral.convert import result_as, to_plain
 from raftoral.convert.annotations import written
+from raftoral.convert.storing import holds_objects
 from raftoral.errors import Cancelled, CorruptionError, InvalidInput, LimitExceeded, WorkflowFailed
 from raftoral.replay.frames import entry_package, own_frames
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
+from raftoral.replay.rules import CURRENT, EARLIER, Rules
 from raftoral.replay.tracebacks import message_of, traceback_of
 
 if TYPE_CHECKING:
@@ -79,12 +81,13 @@ def concluded(failure: Failure, *, unsure: bool) -> Failure:
     return [name, message, details, *rest]
 
 
-def failure_of(error: BaseException, declared: Declared = None) -> Failure:
+def failure_of(error: BaseException, declared: Declared = None, rules: Rules = EARLIER) -> Failure:
     """Return an exception as stored: its name, message and declared fields. Never fails.
 
     Only fields that the exception's class declares by annotation, or that are ``declared`` for its name,
     are kept: other attributes may hold secrets or be unequal on another node. A field that cannot be
     stored, or is too large, is left out, and the message says so; it is cut at 4,000 characters.
+    Without the ``rules`` of a run, the fields have the form that every release reads.
     """
     if isinstance(error, WorkflowFailed):
         name, message = str(error.name), str(error.message)
@@ -93,7 +96,7 @@ def failure_of(error: BaseException, declared: Declared = None) -> Failure:
     else:
         name, message = type(error).__name__, message_of(error)
     name, message = _storable(name, 200), _storable(message, MESSAGE_MAX)
-    details, unfit = _stored_fields(_fields(error, declared))
+    details, unfit = _stored_fields(_fields(error, declared), rules)
     if unfit:
         left_out = _storable(f" ({'; '.join(unfit)})", 500)
         message = message[: MESSAGE_MAX - len(left_out)] + left_out
@@ -101,35 +104,42 @@ def failure_of(error: BaseException, declared: Declared = None) -> Failure:
 
 
 def recorded(error: BaseException, *, explained: bool = True) -> Failure:
-    """Return `failure_of` an exception with what a history has recorded of its origin.
+    """Return the failure that `as_error` made an exception of.
 
     Classes and traceback need format 3, so only a failure that is to be ``explained`` has them.
     """
+    return _passed_on(error, CURRENT if explained else EARLIER)
+
+
+def _passed_on(error: BaseException, rules: Rules) -> Failure:
+    failure = failure_of(error, None, rules)
     if not isinstance(error, WorkflowFailed):
-        return failure_of(error)
-    if not explained:
-        return _with_origin(failure_of(error), error.where, (), "")
-    return _with_origin(failure_of(error), error.where, error.classes, error.traceback)
+        return failure
+    if not rules.explains_failures:
+        return _with_origin(failure, error.where, (), "")
+    return _with_origin(failure, error.where, error.classes, error.traceback)
 
 
-def ended_by(error: BaseException, *, explained: bool) -> Failure:
+def ended_by(error: BaseException, rules: Rules) -> Failure:
     """Return the failure of a run. If the workflow's own code raised it, the traceback is that code's.
 
     A replay compares such an end by its name alone, so the lines may move.
     """
     passed_on = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
-    if passed_on or not explained or isinstance(error, Cancelled):
-        return recorded(error, explained=explained)
-    return _with_origin(failure_of(error), "", _classes(error), traceback_of(error))
+    if passed_on or not rules.explains_failures or isinstance(error, Cancelled):
+        return _passed_on(error, rules)
+    return _with_origin(failure_of(error, None, rules), "", _classes(error), traceback_of(error))
 
 
-def raised(error: BaseException, declared: Declared = None, *, located: bool = True) -> Failure:
+def raised(
+    error: BaseException, declared: Declared = None, rules: Rules = CURRENT, *, located: bool = True
+) -> Failure:
     """Return the failure of an attempt: `failure_of` what it raised, and all that only the live exception knows.
 
     That is whether its outcome is in doubt, its classes, its traceback and, if it is to be ``located``, the
     last line of the application's own code.
     """
-    failure: Any = failure_of(error, declared)
+    failure: Any = failure_of(error, declared, rules)
     outcome = outcome_of(error)
     implied = _MAYBE_DONE if outcome == UNKNOWN else _NOT_REACHED
     if outcome != FAILED and failure[0] not in implied:
@@ -182,14 +192,16 @@ def _annotated(kind: type) -> list[str]:
     return [name for name, hint in hints if "ClassVar" not in str(hint) and name[0] != "_"]
 
 
-def _stored_fields(fields: dict[str, Any]) -> tuple[dict[str, Value], list[str]]:
+def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Value], list[str]]:
     """Return the fields that can be stored, and what is wrong with each of the others."""
     plain: dict[str, Any] = {}
     sizes, unfit = {}, []
     for name, value in fields.items():
         try:
-            field: Any = to_plain({name: value})
-            sizes[name] = len(pack_value([field]))
+            stored = rules.values.data(value)
+            # No class is declared where an error is read, so an object is kept as plain data.
+            field = {str(name): to_plain(value) if holds_objects(stored) else stored}
+            sizes[str(name)] = len(pack_value([field]))
             plain |= field
         except Exception as error:
             unfit.append(f"field `{name}` is left out: {message_of(error)}")
@@ -208,8 +220,15 @@ def _storable(text: str, length_max: int) -> str:
     return text[:length_max].encode("utf-8", "replace").decode()
 
 
+def thrown(failure: Value, attempts: int = 0) -> WorkflowFailed:
+    """Return a stored failure as the application's code gets it: its fields are the values that went in."""
+    error = as_error(failure, attempts)
+    error.details = {name: result_as(each) for name, each in error.details.items()}
+    return error
+
+
 def as_error(failure: Value, attempts: int = 0) -> WorkflowFailed:
-    """Return a stored failure as the exception that is thrown into a workflow."""
+    """Return a stored failure as an exception, with its fields in their stored form."""
     match failure:
         case [str(name), str(message), dict(details)]:
             return WorkflowFailed(name, message, details, attempts=attempts)

@@ -31,7 +31,7 @@ from raftoral.replay.context import heartbeat_of
 from raftoral.replay.effects import Compute, Pending, undoing
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.effects.sagas import OUTCOME, PATIENCE, UNDO, Doubt
-from raftoral.replay.failures import as_error, outcome_unknown
+from raftoral.replay.failures import as_error, outcome_unknown, thrown
 from raftoral.replay.history import (
     HISTORY_TOO_LONG,
     ActivityEnded,
@@ -327,7 +327,7 @@ class Replay(Advancing):
             if event.ok:
                 self._answer(branch, event, kind)
             else:
-                self._throw(branch, as_error(event.value))
+                self._throw(branch, thrown(event.value))
         self._pump()
 
     def _on_attempt(self, event: AttemptFailed | HeartbeatNoted, data: bytes) -> None:
@@ -442,7 +442,7 @@ class Replay(Advancing):
     def _computed(self, branch: Branch, wait: ComputeWait, event: ActivityEnded) -> None:
         undo, doubts = wait.effect.options.undo, self.rules.compensates_in_doubt
         if not event.ok:
-            failure = as_error(event.value, event.attempts)
+            failure = thrown(event.value, event.attempts)
             unsure = doubts and undo is not None and outcome_unknown(event.value)
             if unsure and branch.scopes.undo is not None:
                 branch.scopes.undo.add(event.path, Doubt(wait.effect, failure))

@@ -136,13 +136,13 @@ def end_bytes(value: object, kind: Any, rules: Rules, *, floats: bool) -> bytes:
     try:
         return encode(RunEnded("completed", rules.values.end(value, kind)), floats=floats)
     except Exception as error:
-        return failed_bytes(error)
+        return failed_bytes(error, rules)
 
 
-def failed_bytes(error: BaseException, *, explained: bool = False) -> bytes:
+def failed_bytes(error: BaseException, rules: Rules) -> bytes:
     """Return the end of a run that ``error`` left."""
     status = "cancelled" if isinstance(error, Cancelled) else "failed"
-    return encode(RunEnded(status, ended_by(error, explained=explained)), floats=True)
+    return encode(RunEnded(status, ended_by(error, rules)), floats=True)
 
 
 # ------------------------------------------------------------------ results of activities
@@ -173,7 +173,12 @@ def _result(
     activity: str, function: Callable[..., Any] | None, value: object, rules: Rules
 ) -> tuple[Value, bytes]:
     try:
-        kind = None if function is None else rules.hints.result_type(function)
+        hints = rules.hints
+        kind = (
+            None
+            if function is None
+            else hints.to_store(function, "return", hints.result_type(function))
+        )
         stored = rules.values.result(value, kind)
         return stored, pack_value(stored)
     except (RaftoralError, RecursionError) as error:

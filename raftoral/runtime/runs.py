@@ -44,7 +44,7 @@ class Run(Generic[R]):
             raise WorkflowFailed(
                 error.name,
                 error.message,
-                error.details,
+                {name: result_as(each) for name, each in error.details.items()},
                 where=error.where,
                 traceback=error.traceback,
             )

@@ -22,7 +22,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.files import beside
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
-from raftoral.replay.failures import as_error
+from raftoral.replay.failures import thrown
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
 from raftoral.runtime.history.rhx import exported, write_rhx
 from raftoral.testing.failed import RECENT
@@ -108,7 +108,7 @@ class Tested(Generic[R]):
             waits = "; ".join(self.waits) or "nothing"
             raise UsageError(f"the run has not ended, it waits for: {waits}")
         if last.status != "completed":
-            raise as_error(last.value)
+            raise thrown(last.value)
         result: R = result_as(last.value, self.kind)
         return result
 

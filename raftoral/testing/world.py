@@ -57,7 +57,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
 from raftoral.replay.effects import Span, Workflow, as_span
-from raftoral.replay.failures import as_error, failure_of, outcome_unknown, raised
+from raftoral.replay.failures import as_error, failure_of, outcome_unknown, raised, thrown
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
@@ -499,7 +499,9 @@ class World:
     def _outcome(self, live: Live, path: str, attempt: Attempt) -> AttemptEnded:
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
-            failure = raised(attempt.outcome, attempt.effect.call.errors, located=False)
+            failure = raised(
+                attempt.outcome, attempt.effect.call.errors, context.rules, located=False
+            )
             failure = for_next_attempt(failure, context.pulse.told, context)
             return AttemptEnded(path, as_error(failure))
         effect = attempt.effect
@@ -713,5 +715,5 @@ class World:
         if run.live or not isinstance(last, RunEnded):
             raise UsageError(f"run {run_id} has not ended: it is {run.status}")
         if last.status != "completed":
-            raise as_error(last.value)
+            raise thrown(last.value)
         return result_as(last.value, returns)

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from datetime import date, datetime
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from raftoral import Compute, WorkflowFailed, activity, workflow
 from raftoral.codec import pack_value
 from raftoral.replay.failures import as_error, ended_by, raised, recorded
+from raftoral.replay.rules import EARLIER
 from raftoral.testing import crash_at_every_event
 
 SITE = "/home/ann/venv/lib/python3.11/site-packages"
@@ -145,13 +149,18 @@ def test_earlier_runs_record_what_earlier_releases_can_read() -> None:
     """Name, message, fields and line."""
     error = as_error(raised(thrown(0)))
     assert recorded(error, explained=False) == ["KeyError", "7", {}, error.where]
-    assert ended_by(thrown(0), explained=False) == ["KeyError", "7", {}]
+    assert ended_by(thrown(0), EARLIER) == ["KeyError", "7", {}]
 
 
 def test_a_workflows_own_error_keeps_the_activitys_as_its_cause() -> None:
     """Tracebacks may differ after a crash, as that of a shared exception does, and nothing diverges."""
     shared = Throttled("slow down")
-    shared.code = 429
+    fields = {
+        "code": UUID(int=1),
+        "response": {2: (0.1, date(2026, 1, 1)), 1: {"b"}},
+        "body": datetime(2026, 1, 1, 0, 30, 0, 123456, ZoneInfo("Asia/Tokyo")),
+    }
+    vars(shared).update(fields)
 
     @activity("call")
     def call() -> None:
@@ -167,5 +176,7 @@ def test_a_workflows_own_error_keeps_the_activitys_as_its_cause() -> None:
     with pytest.raises(WorkflowFailed, match="GaveUp") as ended:
         crash_at_every_event(job, real=True).result  # noqa: B018
     text = ended.value.traceback
-    assert ended.value.details == {"code": 429}
+    assert {key: repr(each) for key, each in ended.value.details.items()} == {
+        key: repr(each) for key, each in fields.items()
+    }
     assert text.index("in call") < text.index("direct cause") < text.rindex("in job")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftoral.convert import to_plain
 from raftoral.errors import WorkflowFailed
 from raftoral.lang.boundary import Misfit
 
@@ -31,9 +32,10 @@ class Caught(WorkflowFailed):
             classes=error.classes,
         )
         self._checked: dict[str, Any] = {}
+        details: Any = to_plain(error.details)
         for field in fields:
             try:
-                self._checked |= decoder.fields(error.details, [field], name)
+                self._checked |= decoder.fields(details, [field], name)
             except Misfit as misfit:
                 self._checked[field[0]] = misfit
 

@@ -526,7 +526,7 @@ def _copied(
 
 
 def _failed(attempt: Attempt, error: BaseException) -> Outcome:
-    failure: Any = raised(error, attempt.effect.call.errors)
+    failure: Any = raised(error, attempt.effect.call.errors, attempt.context.rules)
     return Outcome(False, failure, error)
 
 

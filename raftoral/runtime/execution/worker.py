@@ -161,7 +161,7 @@ class Worker:
             if isinstance(error, _Refused):
                 self._send(framed("refused", visible(str(error))[:1000]))
                 return
-            failure: Any = raised(error, dict(errors))
+            failure: Any = raised(error, dict(errors), rules)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
             attempt_context.reset(token)
