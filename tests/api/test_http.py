@@ -120,6 +120,7 @@ def test_a_failed_run_is_shown_as_data(ask: Ask) -> None:
         "message": "no money",
         "details": {"code": "51"},
         "where": "",
+        "traceback": "",
     }
 
 

@@ -15,7 +15,7 @@ from raftoral._assets import asset
 from raftoral.lang.compile import Compiled, Source, compile_source
 from raftoral.registry.files import beside
 from raftoral.replay.effects import Workflow
-from raftoral.replay.history import RunStarted
+from raftoral.replay.history import RunEnded, RunStarted
 from raftoral.testing.trials import _definitions, _Trying
 from raftoral.testing.world import World
 
@@ -65,7 +65,10 @@ class Python(_Trying):
 
 
 def told(events: tuple[Event, ...]) -> list[object]:
-    """Return a history without the hash of the definition, which differs."""
+    """Return a history without what differs: the hash of the definition, and the frames of Python's `raise`."""
+    *before, last = events
+    if isinstance(last, RunEnded) and isinstance(last.value, list) and last.status == "failed":
+        events = (*before, last._replace(value=last.value[:3]))
     return [e._replace(meaning_hash="") if isinstance(e, RunStarted) else e for e in events]
 
 

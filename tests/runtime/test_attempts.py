@@ -295,7 +295,8 @@ def test_a_failed_attempt_leaves_its_traceback_and_its_last_line(
     failures: list[Any] = []
     asyncio.run(story())
     for failure in failures:
-        assert (failure[0], len(failure)) == (name, 4)
+        assert (failure[0], len(failure)) == (name, 5)
+        assert f"in {failure[3].rpartition(' in ')[2]}\n" in failure[4]["traceback"]
         assert failure[3].startswith(place[0])
         assert failure[3].endswith(place[1])
     records = [each for each in caplog.records if "r-1" in each.message]
