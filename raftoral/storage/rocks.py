@@ -115,8 +115,6 @@ class RocksDisk:
         self._views: WeakSet[RocksView] = WeakSet()
         self._room = Room(Path(self._folder.database))
         self._plain = WriteOptions()
-        self._synced = WriteOptions()
-        self._synced.sync = True
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -140,11 +138,12 @@ class RocksDisk:
         assert isinstance(batch, WriteBatch)
         size = batch.size_in_bytes()
         try:
-            self._db.write(batch, self._synced if sync else self._plain)
+            self._db.write(batch, self._plain)
         except Exception as error:
             raise StorageFailed(f"cannot write to {self.path}: {error}") from error
         if sync:
-            self._folder.mark(self._db.latest_sequence_number())
+            # A synced write would hold the GIL while it waits for the disk; `flush_wal` releases it.
+            self.sync()
         self._room.wrote(size)
 
     def sync(self) -> None:
