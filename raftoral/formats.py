@@ -55,6 +55,9 @@ NEEDS: Final = {
     "legacy": 3,
     "retain": 3,
     "event:retry.kept": 3,
+    "takeover.planned": 3,
+    "publish.stopped": 3,
+    "remove.grace": 3,
     # These two begin a format, so they are only written where every node can read it.
     "form.format": OLDEST,
     "format": OLDEST,

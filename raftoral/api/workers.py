@@ -22,6 +22,8 @@ from raftoral.registry.interceptors import INTERCEPTED
 from raftoral.registry.loader import Loader
 from raftoral.registry.schemas import schemas_of
 from raftoral.runtime import node
+from raftoral.runtime.base.backpressure import lanes
+from raftoral.runtime.handlers import lane_of
 from raftoral.runtime.operations import cluster, definitions, runs
 from raftoral.storage.folder import Claim, FolderInUse, last_command
 from raftoral.storage.rocks import can_open
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 
     from raftoral.registry.app import Registry
     from raftoral.registry.schemas import Schemas
-    from raftoral.replay.effects import Workflow
+    from raftoral.replay.effects import Span, Workflow
     from raftoral.runtime.operations.base import Operation, Transport
     from raftoral.runtime.views import DefinitionView
 
@@ -46,6 +48,8 @@ SAY_AFTER_S: Final = 2.0
 """After so long a process says what its start waits for."""
 LOOK_EVERY_S: Final = 0.25
 """How often a process looks whether the one that is the node has ended."""
+SENT_MAX: Final = 32
+"""How many requests of one lane a worker has on their way to the node; each takes a connection."""
 ANSWER_S: Final = 10.0
 PATIENCE_S: Final = 10.0
 """For so long a call is repeated while no process is the node, or the new one has not found the others yet."""
@@ -101,6 +105,7 @@ class Holder:
         self._remote = HttpTransport(
             self._http, {INTERCEPTED: "1"} if registry.interceptors else {}
         )
+        self._lanes = lanes(SENT_MAX)
         self._registry = registry
         self._equivalent: WeakKeyDictionary[Workflow[Any, Any], str] = WeakKeyDictionary()
         """The deployed hash of each workflow that was found to be the same code."""
@@ -123,7 +128,17 @@ class Holder:
         return not view.waiting
 
     async def call(self, op: Operation[T]) -> T:
-        """Return the result. A start is refused if this process has other code than is deployed, as on a node."""
+        """Return the result. A burst waits here, in order; an update does not, since it lasts until its result."""
+        if (lane := lane_of(op)) is None or isinstance(op, runs.Update):
+            return await self._send(op)
+        ticket = await self._lanes[lane].admit()
+        try:
+            return await self._send(op)
+        finally:
+            ticket.release()
+
+    async def _send(self, op: Operation[T]) -> T:
+        """A start is refused if this process has other code than is deployed, as on a node."""
         if not isinstance(op, runs.Start) or (own := op.code or self._own(op)) is None:
             return await self._remote.call(op)
         meaning = self._equivalent.get(own) or python_definition(own).meaning_hash
@@ -285,7 +300,7 @@ class SharedNode(node.Node):
         if self.config.data is not None:
             path = unix.socket_of(self.config.data)
             try:
-                self._local = LocalServer(node.Local(self), path)
+                self._local = LocalServer(node.Local(self, workers=True), path)
                 self.url = f"{UNIX}{path}"
             except UsageError as error:  # Some file systems have no sockets.
                 log.warning("other processes and commands cannot use this node: %s", error)
@@ -322,7 +337,7 @@ class SharedNode(node.Node):
         asked = self._asked
         return super().id if asked is None else asked.node
 
-    async def leave(self, timeout: float | None = None) -> None:
+    async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
         """Leave the cluster for ever, then stop this node; only the process that is the node can do so.
 
         Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
@@ -330,7 +345,7 @@ class SharedNode(node.Node):
         """
         if self._asked is not None:
             raise UsageError("another process is the node; use `raftoral nodes leave`")
-        await super().leave(timeout)
+        await super().leave(timeout, grace=grace)
 
     async def failed(self) -> BaseException:
         """Wait until the node fails, and return the error, for example a `StorageFailed`.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import time
+from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import NodeView
 
 LOOK_EVERY_S: Final = 0.2
+ASK_WHY_EVERY_S: Final = 1.0
 
 app = typer.Typer(help="List the nodes of the cluster, or remove one.")
 
@@ -26,6 +29,14 @@ NoWait = Annotated[
 Timeout = Annotated[
     float | None,
     typer.Option("--timeout", min=0, metavar="SECONDS", help="The longest time to wait."),
+]
+Grace = Annotated[
+    str | None,
+    typer.Option(
+        "--grace",
+        metavar="SPAN",
+        help="How long its running activities have to end, in seconds or such as 10m; an hour by default.",
+    ),
 ]
 
 
@@ -51,6 +62,7 @@ def remove(
     no_wait: NoWait = False,
     timeout: Timeout = None,
     node: Url = DEFAULT_URL,
+    grace: Grace = None,
 ) -> None:
     """Remove a node from the cluster for ever.
 
@@ -60,7 +72,7 @@ def remove(
     with client(node) as http:
         views = http.nodes()
         leaver = next((each for each in views if which in (str(each.id), each.name)), None)
-        http.remove_node(which)
+        http.remove_node(which, grace=_span(grace))
         if leaver is None:
             print(f"node {which} has left the cluster")
             return
@@ -68,16 +80,25 @@ def remove(
 
 
 @app.command()
-def leave(no_wait: NoWait = False, timeout: Timeout = None, node: Url = DEFAULT_URL) -> None:
+def leave(
+    no_wait: NoWait = False, timeout: Timeout = None, node: Url = DEFAULT_URL, grace: Grace = None
+) -> None:
     """Let the node at --node leave the cluster for ever.
 
-    It stops its activities, hands its runs over to other nodes, deletes its data and stops.
+    It lets its activities end, hands its runs over to other nodes, deletes its data and stops.
     """
     with client(node) as http:
         views = http.nodes()
         leaver = next(each for each in views if each.this)
-        http.remove_node(leaver.id)
+        http.remove_node(leaver.id, grace=_span(grace))
         _see_off(node, http, views, leaver, no_wait=no_wait, timeout=timeout)
+
+
+def _span(given: str | None) -> str | timedelta | None:
+    """A bare number is seconds, as for --stop-grace."""
+    if given is not None and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", given):
+        return timedelta(seconds=float(given))
+    return given
 
 
 def _see_off(
@@ -112,6 +133,8 @@ def _see_off(
 def _wait(url: str, http: Client, leaver: NodeView, timeout: float | None) -> None:
     end = None if timeout is None else time.monotonic() + timeout
     told = ""
+    asks_at = time.monotonic() + ASK_WHY_EVERY_S
+    reasons: list[str] = []
     while True:
         view = next((each for each in http.nodes() if each.id == leaver.id), None)
         if view is None:
@@ -120,6 +143,13 @@ def _wait(url: str, http: Client, leaver: NodeView, timeout: float | None) -> No
         if left != told:
             told = left
             print(f"node {view.id} leaves: it {left}", flush=True)
+        if view.owned_runs and time.monotonic() > asks_at:
+            asks_at = time.monotonic() + ASK_WHY_EVERY_S
+            lines = http.status().plan.splitlines()
+            waits = [line for line in lines if line.startswith(f"node {view.id} waits")]
+            if waits and waits != reasons:
+                reasons = waits
+                print(f"{waits[0]}; repeat the command with --grace to change how long", flush=True)
         if end is not None and time.monotonic() > end:
             fail(
                 f"node {view.id} has not left within {timeout:g} s and continues to leave; "

@@ -768,6 +768,10 @@ class Host:
         silent = self.peer_clocks.seconds_since(node)
         return silent if node in self._near else max(0.0, silent - self.config.far_beat_seconds)
 
+    def is_refused(self, node: NodeId) -> bool:
+        """Return whether the port of ``node`` has refused a connection since it was last connected."""
+        return self._transport.is_refused(node)
+
     def use_format(self, number: int) -> None:
         """Let only releases that read a format open what this node stores; see `NodeStore`."""
         self._store.use_format(number)

@@ -483,11 +483,15 @@ class TendQueues(Command):
 # ------------------------------------------------------------------ owners
 @command
 class Publish(Command):
-    """A member says that it is up (``incarnation`` is new after each start) and can own runs."""
+    """A member says that it is up (``incarnation`` is new after each start) and can own runs.
+
+    ``stopped`` is an earlier incarnation that ended on purpose, so that its losses are planned.
+    """
 
     tag = "publish"
     node: NodeId
     incarnation: str
+    stopped: str = ""
 
 
 @command
@@ -495,12 +499,15 @@ class TakeOver(Command):
     """``lost`` does not answer: up to ``limit`` of its runs go to those of ``members`` that are up.
 
     It gets no new ones. The result says how many went; if that is the limit, more may be left.
+    ``planned`` says that the node stops or leaves on purpose. That holds for every run that it loses until
+    it publishes again.
     """
 
     tag = "takeover"
     lost: NodeId
     members: list[NodeId]
     limit: int
+    planned: bool = False
 
 
 @command
@@ -587,11 +594,15 @@ class MoveNode(Command):
 
 @command
 class RemoveNode(Command):
-    """A node is to leave: it gets nothing new, and its places in groups go to some of ``living``."""
+    """A node is to leave: it gets nothing new, and its places in groups go to some of ``living``.
+
+    Its attempts have ``grace`` milliseconds to end; 0 leaves that to the nodes' setting.
+    """
 
     tag = "remove"
     node: NodeId
     living: list[NodeId]
+    grace: int = 0
 
 
 @command

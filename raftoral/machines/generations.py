@@ -107,7 +107,9 @@ def store(
     step: Step, old: Run | None, run: Run, events: Sequence[Event], times: Sequence[Millis]
 ) -> Run:
     """Store a run with a new history in place of the old one; emit `Regenerated`."""
-    run = run._replace(length=Position(0), size=0, warned=False, full=False, losses=(), beside=0)
+    run = run._replace(
+        length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
+    )
     for event, at in zip(events, times, strict=True):
         run = runs.append(step.txn, run, [encode(event, floats=True)], at)
     runs.put(step.txn, run, old)

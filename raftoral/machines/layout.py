@@ -6,7 +6,7 @@ of a group that may still come, ``v/<group><number>`` the runs that messages beg
 ``g/<id>`` what was answered to requests about them, ``d/<due>`` when they fire, ``t`` the group's age,
 ``i/<digest>`` ids of removed runs, ``j/<due>`` when those are free again, ``u`` what is left to remove,
 ``f/<node>`` when a member was started, ``q/`` queues (`raftoral.machines.queues`), ``M/<id>`` migrated runs that
-have no retention of their own yet.
+have no retention of their own yet, ``S/<node>`` members that stop or leave on purpose.
 
 Of a run, under ``r/<id>/``: ``s`` its record, ``h/<generation><position>`` events, ``t/<path>`` timers,
 ``c/<path>`` children, ``k/<path>`` callbacks, ``q/<path>`` cells that are searched, ``m/`` and ``u/``
@@ -53,6 +53,7 @@ FREE_IDS: Final = b"j/"
 BEGAN: Final = b"v/"
 LEFT_OVER: Final = b"u"
 STARTS: Final = b"f/"
+STOPPING: Final = b"S/"
 MIGRATED: Final = b"M/"
 
 STAMP_BYTES: Final = 6
@@ -136,6 +137,11 @@ def cell_key(run_id: RunId, path: str) -> bytes:
 def starts_key(node: NodeId) -> bytes:
     """Return the key of when a member was started."""
     return STARTS + node.to_bytes(4, "big")
+
+
+def stopping_key(node: NodeId) -> bytes:
+    """Return the key that says that a member stops or leaves on purpose."""
+    return STOPPING + node.to_bytes(4, "big")
 
 
 def owner_prefix(node: NodeId) -> bytes:

@@ -133,6 +133,12 @@ def leaving(reader: Reader) -> list[NodeId]:
     return _ids(reader, b"q/")
 
 
+def leave_grace(reader: Reader, node_id: NodeId) -> Millis | None:
+    """Return how long the attempts of a leaving node have to end, if its removal says so."""
+    data = reader.get(b"q/" + node_id.to_bytes(4, "big"))
+    return Millis(unpack_record(data)[0]) if data else None
+
+
 def _ids(reader: Reader, prefix: bytes) -> list[NodeId]:
     return [NodeId(int.from_bytes(key[2:], "big")) for key, _ in reader.scan(prefix)]
 
@@ -577,6 +583,7 @@ def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result
     if node(txn, command.node) is None:
         raise UsageError(f"no node {command.node} is in the cluster; `raftoral nodes` lists them")
     if command.node in leaving(txn):
+        _set_grace(txn, command)
         return ["ok", "leaving"], ()
     if may_vote(txn) == [command.node]:
         last = "that stays" if staying(txn) == [command.node] else "that votes"
@@ -588,7 +595,13 @@ def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result
     del after[MANAGEMENT]
     _put_groups(txn, after)
     _mark_as_leaving(txn, command.node)
+    _set_grace(txn, command)
     return ["ok", "leaving"], (TopologyChanged(),)
+
+
+def _set_grace(txn: Transaction, command: commands.RemoveNode) -> None:
+    if command.grace:
+        txn.put(b"q/" + command.node.to_bytes(4, "big"), pack_record([command.grace]))
 
 
 def _fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequence[Event]]:

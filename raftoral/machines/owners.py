@@ -17,7 +17,7 @@ from raftoral.machines.lifecycle import status_of, without_fault
 from raftoral.machines.placement import home_of
 
 if TYPE_CHECKING:
-    from raftoral.ids import Index, RunId
+    from raftoral.ids import RunId
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
@@ -38,12 +38,24 @@ def losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
 
     An owner that was started again has lost what it had under way, however soon it was back.
     """
-    since = [at - 1 for index, at in _starts(reader, run.owner) if index > run.epoch]
+    since = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
     return (*run.losses, *map(Millis, since))[-LOSSES_KEPT:]
 
 
-def _starts(reader: Reader, node: NodeId) -> list[tuple[Index, Millis]]:
-    """Return the last starts of a member: the index of the entry that reported it, and when."""
+def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
+    """Return those of `losses` whose owner stopped or left on purpose: they never count towards parking."""
+    starts = _starts(reader, run.owner)
+    since = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
+    return (*run.planned, *map(Millis, since))[-LOSSES_KEPT:]
+
+
+def is_stopping(reader: Reader, node: NodeId) -> bool:
+    """Return whether a member stops or leaves on purpose."""
+    return reader.get(layout.stopping_key(node)) is not None
+
+
+def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
+    """Return the last starts of a member: the index of its entry, when, and True after a planned stop."""
     data = reader.get(layout.starts_key(node))
     return [] if data is None else unpack_record(data)
 
@@ -63,9 +75,15 @@ def publish(step: Step, command: commands.Publish) -> Result:
     known = runs.members(step.txn)
     if known.get(command.node) == (command.incarnation, True):
         return ["ok", "known"]
-    if known.get(command.node, ("",))[0] != command.incarnation:
-        starts = [*_starts(step.txn, command.node), (step.index, step.now)][-LOSSES_KEPT:]
+    former, stopping = known.get(command.node, ("",))[0], is_stopping(step.txn, command.node)
+    if former != command.incarnation:
+        start = [step.index, step.now]
+        if stopping or (command.stopped and command.stopped == former):
+            start.append(True)
+        starts = [*_starts(step.txn, command.node), start][-LOSSES_KEPT:]
         step.txn.put(layout.starts_key(command.node), pack_record(starts))
+    if stopping:
+        step.txn.delete(layout.stopping_key(command.node))
     known[command.node] = (command.incarnation, True)
     _store_members(step.txn, known)
     _store_lacking(step.txn, [each for each in _lacking(step.txn) if each[0] != command.node])
@@ -84,6 +102,8 @@ def take_over(step: Step, command: commands.TakeOver) -> Result:
     if command.lost in known:
         known[command.lost] = (known[command.lost][0], False)
         _store_members(step.txn, known)
+        if command.planned:
+            step.txn.put(layout.stopping_key(command.lost), b"")
     # The proposer's list may be old; a run that goes to a member that is down would rest there.
     heirs = [node for node in command.members if known.get(node, ("", False))[1]]
     moved = list(islice(runs.owned_ids(step.txn, command.lost), command.limit))
@@ -127,6 +147,7 @@ def migrate(step: Step, command: commands.Migrate) -> Result:
         refused=(),
         # Attempts are counted by them, and those before this epoch too.
         losses=losses(step.txn, run),
+        planned=planned_losses(step.txn, run),
         newest=False,
     )
     runs.put(step.txn, new, run)
@@ -185,10 +206,12 @@ def _assign(
     """
     run = runs.find(step.txn, run_id)
     assert run is not None, "an index names a run that is not there"
-    known = losses(step.txn, run)
+    known, planned = losses(step.txn, run), planned_losses(step.txn, run)
     if lost:
         now = Millis(max(step.now, known[-1] + 1)) if known else step.now
         known = (*known, now)[-LOSSES_KEPT:]
+        if is_stopping(step.txn, run.owner):
+            planned = (*planned, now)
     new = run._replace(
         owner=owner,
         epoch=Epoch(step.index),
@@ -196,6 +219,7 @@ def _assign(
         status=status_of(owner, run.paused, run.fault),
         reason=(run.fault or run.paused or "") if owner else reason or run.fault or NOBODY_YET,
         losses=known,
+        planned=tuple(at for at in planned if at in known),
     )
     runs.put(step.txn, new, run)
     step.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))

@@ -142,6 +142,8 @@ class Run(NamedTuple):
     """Whether its owner has to choose its version: it began anew, and its code asked for the newest."""
     encrypted: bool = False
     """Whether its values are sealed by a codec. Its input decides that, once."""
+    planned: tuple[Millis, ...] = ()
+    """Those of its ``losses`` that were no crashes; `raftoral.machines.owners.planned_losses` knows of all."""
 
     @property
     def live(self) -> bool:
@@ -160,7 +162,7 @@ class Run(NamedTuple):
 
 _STORED: Final = Run._fields[1:]
 _TUPLES: Final = tuple(
-    _STORED.index(name) for name in ("refused", "search", "origin", "losses", "queue")
+    _STORED.index(name) for name in ("refused", "search", "origin", "losses", "queue", "planned")
 )
 
 

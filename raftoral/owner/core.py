@@ -340,6 +340,7 @@ class RunOwner:
         "_unsent",
         "chain",
         "held",
+        "hurried",
         "leaving",
         "missing",
         "opened",
@@ -376,6 +377,8 @@ class RunOwner:
         """Whether it is proposed that another node owns the run."""
         self.held = False
         """Whether no attempts are to begin here, since this node is to leave or to stop."""
+        self.hurried = False
+        """Whether attempts may be cut off soon, so that they had better end behind their next part."""
         self._me = me
         self._parking: str | None = None
         """What was proposed last of the code, and is not known to be refused."""
@@ -502,6 +505,11 @@ class RunOwner:
         self._losses = None
         if self.replay is not None:
             self._look(self.replay.waits)
+
+    def resubmit(self) -> None:
+        """Work out again what is in flight: a snapshot has hidden what became of it."""
+        self._give_up()
+        self.look_at_all()
 
     def _look(self, paths: Iterable[str]) -> None:
         self._todo.update(dict.fromkeys(paths))
@@ -677,12 +685,20 @@ class RunOwner:
         except RaftoralError as error:
             return self._hand_over(f"no event can hold what the run waits for: {error}")
         settle = self._settlement(replay)
-        parts = [] if self.held else self.kept_back()
-        if parts:
-            self._parts.clear()
+        parts = self._release_parts() if self._parts else []
         if settle is None and not parts and not any(todo):
             return NOTHING
         return Ready(settle, self._flight.round, *todo[:5], aside=todo.aside, parts=parts)
+
+    def _release_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
+        """Return the parts whose attempts continue. An `at_most_once` step cannot continue anywhere else."""
+        released = []
+        for path, part, error in self.kept_back():
+            wait = self._attempts.get(path)
+            if not self.hurried or wait is None or wait.effect.options.once:
+                del self._parts[f"{path}{PART}{part}"]
+                released.append((path, part, error))
+        return released
 
     def kept_back(self) -> list[tuple[str, str, RaftoralError | None]]:
         """Return the parts behind which attempts wait, though they are settled or refused: as `Ready.parts`."""
@@ -706,7 +722,9 @@ class RunOwner:
         waits = [wait for wait in replay.waits.values() if isinstance(wait, ComputeWait)]
         for wait in waits:
             self._count_lost(wait)
-        return next(filter(None, (deciding.deadly(each, self._since(each)) for each in waits)), "")
+        planned = owners.planned_losses(self._around.reader, self.run) if waits else ()
+        reasons = (deciding.deadly(each, self._since(each), planned) for each in waits)
+        return next(filter(None, reasons), "")
 
     def _since(self, wait: ComputeWait) -> Millis:
         """Return from when on lost owners count against a step: it got further before, or was let go on."""

@@ -47,7 +47,7 @@ from raftoral.replay.waits import (
 from raftoral.values import format_span, millis_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
     from datetime import timedelta
 
     from raftoral.values import Value
@@ -228,14 +228,14 @@ def _compute(wait: ComputeWait, facts: Facts) -> Decision:
     return Begin(wait.due)
 
 
-def deadly(wait: ComputeWait, resumed_at: Millis) -> str:
+def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = ()) -> str:
     """Return why a step is not to be begun again: it lost five owners in a row; else an empty text.
 
-    What was lost before ``resumed_at`` no longer counts.
+    What was lost before ``resumed_at`` no longer counts, and ``planned`` losses never do.
     """
     row, last = 0, resumed_at
     for at in wait.owners_lost:
-        if at > resumed_at:
+        if at > resumed_at and at not in planned:
             row = row + 1 if at - last < LONG_MS else 1
             last = at
     if row < OWNERS_MAX or wait.cancelling:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.deprecated import IgnoredOptions
 from raftoral.errors import UsageError
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
-from raftoral.runtime.settings import LISTEN, STOP_GRACE_S
+from raftoral.runtime.settings import LISTEN, STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.security.tls import TlsFiles
 from raftoral.transport.addresses import ip_of, is_loopback, split_address
 from raftoral.values import span_of
@@ -39,8 +39,9 @@ class NodeConfig(IgnoredOptions):
     after. A run that is started here keeps its history and result for ``retention`` after its end, and
     its id stays taken for ``id_retention``, never less; a workflow may say otherwise. With ``tls`` peers
     talk by TLS 1.3, and the node's name is that of its certificate. A node that is to leave has
-    ``leave_grace`` to end the attempts that it makes; then others make them again. One that stops has
-    ``stop_grace`` for that. With
+    ``leave_grace`` to end the attempts that it makes, unless its removal names another time; then others make
+    them again. One that stops has ``stop_grace`` for that. A silent node keeps its runs for ``takeover_after``,
+    unless its port refuses connections. With
     ``remove_lost_after``, which should be the same on all nodes, one that is not heard for so long
     is removed from the cluster, if others can take all its places. Nodes of one ``zone`` may fail
     together, so each group is spread over as many zones as there are.
@@ -70,7 +71,7 @@ class NodeConfig(IgnoredOptions):
     id_retention: timedelta = ID_RETENTION
     activity_threads: int = 256
     activity_processes: int = field(default_factory=lambda: os.cpu_count() or 1)
-    leave_grace: timedelta = timedelta(seconds=30)
+    leave_grace: timedelta = timedelta(hours=1)
     stop_grace: timedelta = timedelta(seconds=STOP_GRACE_S)
     remove_lost_after: timedelta | None = None
     zone: str = ""
@@ -85,6 +86,7 @@ class NodeConfig(IgnoredOptions):
     tls_mode: str = "require"
     encryption: str | Codec | None = None
     plain_cells: tuple[str, ...] = ()
+    takeover_after: timedelta = timedelta(seconds=TAKEOVER_AFTER_S)
 
     @property
     def election_timeout_s(self) -> float:
@@ -140,6 +142,8 @@ class NodeConfig(IgnoredOptions):
             )
         if self.stop_grace < timedelta(0):
             raise UsageError("--stop-grace must be 0 or longer")
+        if self.takeover_after < timedelta(0):
+            raise UsageError("--takeover-after must be 0 or longer")
         lost = self.remove_lost_after
         if lost is not None and lost < LOST_AFTER_MIN:
             raise UsageError(

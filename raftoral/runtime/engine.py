@@ -31,6 +31,7 @@ from raftoral.machines import access, management
 from raftoral.machines.execution import Execution, Rewritten
 from raftoral.machines.management import Management
 from raftoral.registry.loader import Loader
+from raftoral.runtime.base.backpressure import lanes
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import joining
 from raftoral.runtime.cluster.admission import Admission
@@ -43,6 +44,7 @@ from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
 from raftoral.runtime.execution.threads import is_exiting
+from raftoral.runtime.monitoring.handovers import serve_busy
 from raftoral.runtime.monitoring.health import Told
 from raftoral.runtime.monitoring.state import (
     cluster_view,
@@ -123,6 +125,8 @@ class Engine:
             registry, application, config.activity_threads, config.activity_processes
         )
         self.tally = self._attempts.tally
+        self.lanes = lanes()
+        """Where requests wait before they enter this loop; used from the callers' threads."""
         self.incarnation = self._parts.unique()
         self.is_settled = False
         """Whether group 0 knows this node as it is now: the start is over, and the stop has not begun."""
@@ -313,6 +317,7 @@ class Engine:
             self.services.routing.encryption.use(self._sealer)
         self.services.routing.serve("group.show", partial(serve_groups, self))
         self.services.routing.serve("group.lag", partial(serve_lag, self))
+        self.services.routing.serve("node.busy", partial(serve_busy, self))
         self.host.on_peer_lost = self.services.peer_lost
         self.host.on_leadership = self._leads
         self.host.members_of = self._members_of
@@ -328,6 +333,7 @@ class Engine:
             if member.raw.conf.voters == (identity.node,):
                 member.raw.campaign()  # Nobody else can lead, so there is nothing to wait for.
         self._manager = Manager(identity.node, self.incarnation, config, self.host, self)
+        self._manager.stopped = store.last_stopped()
         self._admission.open(self.host)
         self._every(MANAGE_EVERY_S, self._manager.tick)
         self._every(EXECUTORS_EVERY_S, self._tick_executors)
@@ -441,6 +447,7 @@ class Engine:
         incarnation's `Publish`.
         """
         assert self._manager is not None, "the application changes after the start"
+        self._manager.stopped = self.incarnation
         self.incarnation = self._manager.incarnation = self._parts.unique()
         for executor in self.executors.values():
             executor.load()
@@ -520,8 +527,9 @@ class Engine:
             self.failed.set_result(error)
 
     def _tick_executors(self) -> None:
+        leaves = self.node in management.leaving(self.host.groups[MANAGEMENT].state)
         for executor in self.executors.values():
-            executor.tick()
+            executor.tick(leaves_cluster=leaves)
         self.services.tick()
 
     def _log_warnings(self) -> None:
@@ -573,6 +581,9 @@ class Engine:
         grace_s = self.config.stop_grace.total_seconds()
         self._winding_down = asyncio.current_task()
         try:
+            assert self._store is not None
+            # First, since an activity that ignores its interruption makes the process end abruptly.
+            self._store.mark_stopped(self.incarnation)
             self.services.conditions.tick()  # So the others do not take its silence for a failure.
             await wind_down(
                 self._manager,

@@ -663,14 +663,15 @@ class ClusterCalls(Performing):
         """Return the nodes of the cluster, as this one knows them."""
         return await self._perform(ops.cluster.Nodes())
 
-    async def remove_node(self, node: int | str) -> None:
+    async def remove_node(self, node: int | str, *, grace: Span | None = None) -> None:
         """Remove a node, by number or name, from the cluster for ever; `nodes` shows the progress.
 
-        Other nodes continue its runs, and a spare node replaces it, even if it does not answer. You
-        can repeat the call. Raises `UnknownNode`, or `UsageError` if it is the last node, or if the
+        Other nodes continue its runs, and a spare node replaces it, even if it does not answer. Its
+        running activities have ``grace`` to end, an hour by default. You can repeat the call, also with
+        another ``grace``. Raises `UnknownNode`, or `UsageError` if it is the last node, or if the
         other nodes would have no majority (the message says what to do).
         """
-        await self._perform(ops.cluster.RemoveNode(node))
+        await self._perform(ops.cluster.RemoveNode(node, grace))
 
     async def queues(self) -> list[QueueView]:
         """Return the queues of the cluster, by name, with how many calls run and wait in each."""

@@ -12,6 +12,7 @@ from raftoral.errors import InvalidInput, NodeStopped, WorkflowFailed
 from raftoral.machines.listing import Filter
 from raftoral.replay.effects import Queue, as_span
 from raftoral.replay.effects.queues import Place
+from raftoral.runtime.base.backpressure import CONTROL, READ, WORK, Ticket, current_ticket
 from raftoral.runtime.operations import cluster, definitions, runs, schedules
 from raftoral.runtime.operations.arguments import checked
 from raftoral.runtime.schedules.calendars import Calendar
@@ -32,6 +33,27 @@ CATCH_UP: Final = "7d"
 """How late the run of a schedule may start by default."""
 
 
+LANES: Final[dict[type, str]] = {
+    kind: lane
+    for lane, kinds in (
+        (WORK, (runs.Start, runs.Signal, runs.Update, runs.Fork, runs.Retry)),
+        (WORK, (schedules.PutSchedule, schedules.TriggerSchedule)),
+        (CONTROL, (runs.Cancel, runs.Terminate, runs.Pause, runs.Resume, runs.Skip)),
+        (CONTROL, (runs.CompleteCallback, runs.FailCallback, runs.BeatCallback)),
+        (READ, (runs.Show, runs.History, runs.Query)),
+    )
+    for kind in kinds
+}
+"""The operations that applications send in bursts."""
+
+
+def lane_of(op: Operation[Any]) -> str | None:
+    """Return where an operation waits for admission; None if it needs none, as for waiting for a result."""
+    if isinstance(op, runs.Show) and (op.timeout or op.local):
+        return None
+    return LANES.get(type(op))
+
+
 class Handlers:
     """The transport of a caller that is in the node's loop already."""
 
@@ -47,6 +69,11 @@ class Handlers:
         """Return the result."""
         return cast("R", await self.table[type(op)](op))
 
+    async def call_admitted(self, op: Operation[R], ticket: Ticket) -> R:
+        """Return the result; the handler may release the ticket before it ends."""
+        current_ticket.set(ticket)
+        return await self.call(op)
+
     def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
         """Yield the results."""
         return cast("AsyncGenerator[R]", self.table[type(op)](op))
@@ -56,13 +83,17 @@ class LocalTransport:
     """The transport of an embedded node: it crosses to the node's loop, and serialises nothing.
 
     ``running`` returns the engine or raises why there is none; ``cross`` runs a coroutine in its loop.
+    Operations wait for admission before they cross; with ``may_refuse``, only in a queue that is not full.
     """
 
     def __init__(
         self,
         running: Callable[[], Engine],
         cross: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
+        *,
+        may_refuse: bool = False,
     ) -> None:
+        self._may_refuse = may_refuse
         self._running = running
         self._cross = cross
         self._handlers: Handlers | None = None
@@ -75,7 +106,14 @@ class LocalTransport:
 
     async def call(self, op: Operation[R]) -> R:
         """Return the result."""
-        return cast("R", await self._cross(self._current().call(op)))
+        handlers = self._current()
+        if (lane := lane_of(op)) is None:
+            return cast("R", await self._cross(handlers.call(op)))
+        ticket = await handlers.engine.lanes[lane].admit(may_refuse=self._may_refuse)
+        try:
+            return cast("R", await self._cross(self._current().call_admitted(op, ticket)))
+        finally:
+            ticket.release()
 
     async def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
         """Yield the results."""
@@ -162,7 +200,7 @@ async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
 
 
 async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
-    await e.services.removal.ask(op.node)
+    await e.services.removal.ask(op.node, None if op.grace is None else as_span(op.grace))
 
 
 def _limit(seconds: float) -> float | None:

@@ -27,7 +27,7 @@ from raftoral.runtime.execution.threads import loop_in_thread, run_apart
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.handlers import LocalTransport
-from raftoral.runtime.settings import HTTP, LISTEN, STOP_GRACE_S
+from raftoral.runtime.settings import HTTP, LISTEN, STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.security.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -78,6 +78,8 @@ class Node(Calls):
     - ``remove_lost_after``: after so many seconds without contact, other nodes remove this one, if
       they can replace it in all its groups. None: never.
     - ``stop_grace``: how many seconds activities that are under way have to end when the node stops.
+    - ``takeover_after``: how many seconds a silent node keeps its runs. If its port refuses connections, its
+      process has ended, and the others take over at once. Use the same value on every node.
     - ``zone``: what may fail together with this node, such as its rack or data centre. Groups are
       spread over zones.
     - ``retention``: how long a run that is started here keeps its history and result after its end;
@@ -108,6 +110,7 @@ class Node(Calls):
         tls: str | Path | TlsFiles | None = None,
         remove_lost_after: float | None = None,
         stop_grace: float = STOP_GRACE_S,
+        takeover_after: float = TAKEOVER_AFTER_S,
         retention: Span = RETENTION,
         id_retention: Span = ID_RETENTION,
         zone: str = "",
@@ -144,6 +147,7 @@ class Node(Calls):
                 None if remove_lost_after is None else timedelta(seconds=remove_lost_after)
             ),
             stop_grace=timedelta(seconds=stop_grace),
+            takeover_after=timedelta(seconds=takeover_after),
             retention=as_span(retention),
             id_retention=as_span(id_retention),
             zone=zone,
@@ -313,14 +317,14 @@ class Node(Calls):
         """This node's number in the cluster."""
         return self._running().node
 
-    async def leave(self, timeout: float | None = None) -> None:
-        """Leave the cluster for ever, then stop this node.
+    async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
+        """Leave the cluster for ever, then stop this node. Running activities have ``grace`` to end, or an hour.
 
         Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
         then continues to leave.
         """
         engine = self._running()
-        await self.remove_node(engine.node)
+        await self.remove_node(engine.node, grace=grace)
         try:
             async with asyncio.timeout(timeout):
                 failure = await self.failed()
@@ -389,18 +393,20 @@ class Node(Calls):
 class Local(Calls):
     """What a node's own servers call: always the engine in this process.
 
-    A worker that takes over still sends its calls to the socket, which by then is its own.
+    A worker that takes over still sends its calls to the socket, which by then is its own. An overloaded node
+    refuses requests from the network, but never those of its ``workers``.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, *, workers: bool = False) -> None:
         self._node = node
+        self._local = LocalTransport(node._running, node._call, may_refuse=not workers)  # noqa: SLF001
         self.config = node.config
         self.check_certificate = node.check_certificate
         self.schemas = partial(Node.schemas, node)
 
     @property
     def _transport(self) -> Transport:
-        return self._node._local_transport  # noqa: SLF001  # same module
+        return self._local
 
     def _interceptors(self) -> Sequence[Interceptor]:
         return self._node.registry.interceptors

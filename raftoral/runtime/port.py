@@ -73,8 +73,9 @@ class GroupPort:
         """Return whether the group has applied this start's `Publish`."""
         if self._engine.config.dev and not self._engine.is_settled:
             return False  # Its runs would be parked for code that is about to be replaced.
+        # Also if it is marked as down by now: only its owner can hand a run over without a loss.
         known = runs.members(self.reader).get(self._engine.node)
-        return known == (self._engine.incarnation, True)
+        return known is not None and known[0] == self._engine.incarnation
 
     def refusal(self, command: bytes) -> RaftoralError | None:
         """Return why some nodes could not read a command; None if all can."""

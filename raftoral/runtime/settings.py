@@ -19,6 +19,8 @@ LISTEN: Final = "127.0.0.1:7400"
 HTTP: Final = "127.0.0.1:7480"
 STOP_GRACE_S: Final = 8.0
 """Docker kills a container ten seconds after it was told to stop."""
+TAKEOVER_AFTER_S: Final = 10.0
+"""Longer than the usual pauses of a live process: a call that holds the GIL, a collection, a migrating VM."""
 
 PREFIX: Final = "RAFTORAL_"
 FILE: Final = "config"
@@ -210,6 +212,12 @@ SETTINGS: Final = (
         SECONDS,
         STOP_GRACE_S,
         "How long activities that are under way have to end when the node stops.",
+    ),
+    Setting(
+        "takeover_after",
+        SECONDS,
+        TAKEOVER_AFTER_S,
+        "How long a silent node keeps its runs, unless its port refuses connections; the same on every node.",
     ),
     Setting(
         "remove_lost_after",

@@ -130,6 +130,17 @@ class NodeStore:
         records.unseal(records.RETIRED_KEY, data, self.path)
         return True
 
+    def last_stopped(self) -> str:
+        """Return the node's last incarnation that stopped on purpose; empty if there is none."""
+        data = self._disk.get(records.STOPPED_KEY)
+        return "" if data is None else str(records.unseal(records.STOPPED_KEY, data, self.path)[0])
+
+    def mark_stopped(self, incarnation: str) -> None:
+        """Record that this incarnation stops on purpose; synced."""
+        batch = self._disk.batch()
+        batch.put(records.STOPPED_KEY, records.seal(records.STOPPED_KEY, [incarnation]))
+        self.write(batch, sync=True)
+
     def retire(self) -> None:
         """Remove all groups and note that the node has left its cluster, in one synced batch."""
         batch = self._disk.batch()

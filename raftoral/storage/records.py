@@ -11,6 +11,7 @@ every checksum covers the key, so a record that stands in a wrong place is as ba
     M  + key: range 0                       N  + key: range 1
     T  tail: [index, term] of the last entry, apart from it
     group id 2**32 - 1 is the node's own: I identity, X that it has left its cluster: [],
+    S the last of its incarnations that stopped on purpose: [incarnation],
     V + 4 bytes group id: [term, vote] of a group that the node has left, and may come back to
 
 A record is crc32 (4 bytes) + msgpack list; an entry is crc32 + term (8) + kind (1) + data.
@@ -44,6 +45,7 @@ GROUP_MAX: Final = 2**32 - 2
 NODE: Final = (2**32 - 1).to_bytes(4, "big")
 IDENTITY_KEY: Final = NODE + b"I"
 RETIRED_KEY: Final = NODE + b"X"
+STOPPED_KEY: Final = NODE + b"S"
 VOTES: Final = NODE + b"V"
 
 _NAMES: Final = {

@@ -105,6 +105,13 @@ class Transport(Protocol):
         """Return the peers that can be sent to, ascending."""
         ...
 
+    def is_refused(self, node: NodeId) -> bool:
+        """Return whether the peer's port has refused a connection since the last one: its process has ended.
+
+        A closed connection proves nothing, since nodes hang up on peers that are only busy.
+        """
+        ...
+
     def hang_up(self, node: NodeId) -> None:
         """Close the connection to a peer that fell silent; it is dialled again."""
         ...

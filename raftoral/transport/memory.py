@@ -144,6 +144,10 @@ class MemoryTransport:
         """Return the peers that can be sent to, ascending."""
         return sorted(self.links)
 
+    def is_refused(self, node: NodeId) -> bool:
+        """Return whether no transport listens at the peer's address."""
+        return node in self.peers and self.network.at(self.peers[node]) is None
+
     def hang_up(self, node: NodeId) -> None:
         """Close the connection to a peer, at both ends."""
         if (link := self.links.pop(node, None)) is not None:

@@ -2,8 +2,8 @@
 
 Owns the connections, the check of new ones, and redialling. Never looks into a frame that belongs
 to a group. The rules it keeps: of two nodes the one with the higher id dials and both use that
-connection; the other one dials only after a while without, for it may be back at an address that is
-not known yet, and its connection gives way to one that the higher id dialled. A node without an id
+connection; the other one waits a moment at its start, and its connection gives way to one that the
+higher id dialled. After a loss both dial at once, to learn whether the port refuses. A node without an id
 yet, or one that calls an address, comes as a stranger (node 0) on a short-lived connection that
 carries calls only.
 
@@ -17,6 +17,7 @@ import asyncio
 import errno
 import logging
 import select
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import PeerError, Unavailable, UsageError
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
 REFUSALS_MAX: Final = 1_000
 PATIENCE_S: Final = 1.0
-"""How long the lower id of a pair waits for the other to dial."""
+"""How long the lower id of a pair waits at first for the other to dial."""
 REDIAL_FIRST_MS: Final = 50
 REDIAL_MAX_MS: Final = 1_000
 
@@ -94,6 +95,9 @@ class TcpTransport:
         self._peers: dict[NodeId, str] = {}
         self._dialling: dict[NodeId, asyncio.Task[None]] = {}
         self._open: dict[NodeId, Connection] = {}
+        self._refusing: set[NodeId] = set()
+        self._pauses: dict[NodeId, asyncio.Event] = {}
+        """Ends the pause between two dials when the peer connects, so that a new loss is seen at once."""
         self._bulk_wanted: frozenset[NodeId] = frozenset()
         self._bulk_dialling: dict[NodeId, asyncio.Task[None]] = {}
         self._bulk_out: dict[NodeId, Connection] = {}
@@ -198,6 +202,10 @@ class TcpTransport:
         """Return the peers that can be sent to, ascending."""
         return sorted(self._open)
 
+    def is_refused(self, node: NodeId) -> bool:
+        """Return whether the peer's port has refused a connection since the last one."""
+        return node in self._refusing
+
     def hang_up(self, node: NodeId) -> None:
         """Close the connection to a silent peer."""
         self._close_all(node, "it fell silent")
@@ -216,7 +224,9 @@ class TcpTransport:
             for dialling in (self._dialling, self._bulk_dialling):
                 if (task := dialling.pop(node, None)) is not None:
                     task.cancel()
+        self._refusing -= gone | moved
         for node in gone:
+            self._pauses.pop(node, None)
             self._close_all(node, "it left the cluster")
         self._dial_all()
 
@@ -267,10 +277,13 @@ class TcpTransport:
                 )
 
     async def _dial(self, node: NodeId, *, is_bulk: bool = False) -> None:
+        if not is_bulk and node > self._local.node:
+            await self._pause(node, PATIENCE_S)
         pause_ms = REDIAL_FIRST_MS
         while True:
-            if not is_bulk:
-                await self._until_apart(node)
+            while not is_bulk and node in self._open:
+                await self._open[node].lost.wait()
+                pause_ms = REDIAL_FIRST_MS
             try:
                 connection = await self._connect(
                     self._peers[node], self._local, HANDSHAKE_TIMEOUT_S, node, is_bulk=is_bulk
@@ -281,19 +294,16 @@ class TcpTransport:
                 if is_bulk or node not in self._open:
                     self.refused(node, str(error))
             # Jitter, so that two restarted nodes do not keep step.
-            await asyncio.sleep((pause_ms + self._chance(pause_ms)) / 1_000)
+            seconds = (pause_ms + self._chance(pause_ms)) / 1_000
+            await (asyncio.sleep(seconds) if is_bulk else self._pause(node, seconds))
             pause_ms = min(2 * pause_ms, REDIAL_MAX_MS)
 
-    async def _until_apart(self, node: NodeId) -> None:
-        """Return when there is no connection, and it is not for the other end alone to dial."""
-        while True:
-            if (connection := self._open.get(node)) is not None:
-                await connection.lost.wait()
-            if node < self._local.node:
-                return
-            await asyncio.sleep(PATIENCE_S)
-            if node not in self._open:
-                return
+    async def _pause(self, node: NodeId, seconds: float) -> None:
+        """Wait so long, or until the peer is connected."""
+        if node not in self._open:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._pauses.setdefault(node, asyncio.Event()).wait()
 
     async def _connect(
         self,
@@ -322,6 +332,8 @@ class TcpTransport:
             connection.close("it did not greet in time")
             raise Unavailable(f"{address} does not answer; try again") from None
         except OSError as error:
+            if node is not None and node not in self._open and _is_refusal(error):
+                self._refusing.add(node)
             raise Unavailable(f"{address} cannot be reached: {error.strerror or error}") from None
         except BaseException:
             connection.close("the dialler gave up")
@@ -393,6 +405,9 @@ class TcpTransport:
         self.refusals.pop(connection.peer, None)
         self._told = {(whom, why) for whom, why in self._told if whom != connection.peer}
         if not connection.is_bulk:
+            self._refusing.discard(connection.peer)
+            if (pause := self._pauses.pop(connection.peer, None)) is not None:
+                pause.set()
             self.on_peer_up(connection.peer, wall)
 
     def began(self, connection: Connection) -> str | None:
@@ -428,6 +443,11 @@ class TcpTransport:
     def wants_flush(self, connection: Connection) -> None:
         """A connection has something queued."""
         self._unflushed.add(connection)
+
+
+def _is_refusal(error: OSError) -> bool:
+    """For a host with several addresses, asyncio keeps only the messages of the errors."""
+    return error.errno == errno.ECONNREFUSED or f"[Errno {errno.ECONNREFUSED}]" in str(error)
 
 
 def _named(whom: NodeId | str) -> str:

@@ -59,6 +59,10 @@ class FakeHost:
         """Return how long ago a node was heard, in seconds."""
         return 60.0 if node in self.silent else 0.0
 
+    def is_refused(self, node: NodeId) -> bool:
+        """Return whether the process of a node has ended."""
+        return node in self.silent
+
     def stamp_now(self, _: GroupId) -> Millis:
         """Return the group's clock."""
         return Millis(self.now)

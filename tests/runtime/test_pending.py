@@ -78,14 +78,14 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
 
 
 @run
-async def test_an_attempt_that_a_snapshot_ends_counts() -> None:
-    """The owner lagged and stays the owner; its next attempt has the next number."""
+async def test_an_attempt_outlives_a_snapshot() -> None:
+    """The owner lagged and stays the owner, so its attempt continues."""
     begun: list[int] = []
 
     @activity("charge")
     async def charge() -> None:
         begun.append(current().attempt)
-        await asyncio.sleep(3_600 if len(begun) == 1 else 0)
+        await asyncio.sleep(1)
 
     @workflow("w", version=1)
     def w() -> Flow[None]:
@@ -96,7 +96,7 @@ async def test_an_attempt_that_a_snapshot_ends_counts() -> None:
         await made.until(lambda: len(begun) == 1)
         made.members[0].executor.replaced()
         await made.ended("r")
-        assert begun == [1, 2]
+        assert begun == [1]
 
 
 @run

@@ -17,7 +17,7 @@ from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, RunId, Term, Version
 from raftoral.machines import management, runs
-from raftoral.machines.commands import AddNode, FormCluster, RemoveNode, StartRun
+from raftoral.machines.commands import AddNode, FormCluster, RemoveNode, StartRun, TakeOver
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
 from raftoral.machines.placement import slot_of
@@ -106,6 +106,18 @@ class SimNode:
         if self.alive:
             self.loop.call_later(MANAGE_EVERY_S, self._manage)
             self.manager.tick()
+            self._hand_over()
+
+    def _hand_over(self) -> None:
+        """Give runs away for a move, as an executor does. For a removal this is left to the end of the grace."""
+        if self.id in management.leaving(self.topology):
+            return
+        for gid, group in self.host.groups.items():
+            if gid == MANAGEMENT or not any(runs.owned_ids(group.state, self.id)):
+                continue
+            if runs.members(group.state).get(self.id) == (self.manager.incarnation, False):
+                command = TakeOver(self.id, runs.members_up(group.state), 1_000)
+                self.host.submit(gid, command.encode(), 1.0, lambda _result: None)
 
     def kill(self) -> None:
         """Stop as by kill -9; of what was not synced some stays."""

@@ -11,10 +11,10 @@ from tests.sim import spread
 from tests.sim.cluster import Options
 from tests.sim.mutants import MUTANTS
 from tests.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
-from tests.sim.stack.layer import GROUPS, WORKFLOWS
-from tests.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS
+from tests.sim.stack.layer import GROUPS, ROUTINE, WORKFLOWS
+from tests.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
 
-LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS)}
+LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE)}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -30,7 +30,8 @@ def main(arguments: list[str] | None = None) -> int:
         "--layer",
         choices=tuple(LAYERS),
         default=CONSENSUS.name,
-        help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move",
+        help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
+        "long activities under planned work",
     )
     parser.add_argument(
         "--spread",
@@ -45,6 +46,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned = [(each, CONSENSUS) for each in MUTANTS]
         planned += [(each, WORKFLOWS) for each in OWNER_MUTANTS]
         planned += [(each, GROUPS) for each in MOVE_MUTANTS]
+        planned += [(each, ROUTINE) for each in ROUTINE_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
         _say(f"seed {seed}")

@@ -89,6 +89,7 @@ class Network:
         self.on_arrival: Callable[[NodeId, NodeId, Frame], None] = lambda _from, _to, _frame: None
         self.on_peer_error: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
         self._transports: dict[NodeId, SimTransport] = {}
+        self._powered_off: set[NodeId] = set()
         self._cut: set[tuple[NodeId, NodeId]] = set()
         self._clogged: dict[tuple[NodeId, NodeId], float] = {}
         self._shaking_hands: set[tuple[NodeId, NodeId]] = set()
@@ -120,6 +121,7 @@ class Network:
     def join(self, transport: SimTransport) -> None:
         """Let a new process be reached."""
         self._transports[transport.local.node] = transport
+        self._powered_off.discard(transport.local.node)
         self.events.after(0.01 + self.random.random() * DIAL_SECONDS, self._dial, transport)
 
     def leave(self, transport: SimTransport) -> None:
@@ -128,6 +130,10 @@ class Network:
             del self._transports[transport.local.node]
         for link in list(transport.links.values()):
             self.hang_up(link)
+
+    def power_off(self, node: NodeId) -> None:
+        """Let the machine of a dead process be silent until its next start, instead of refusing connections."""
+        self._powered_off.add(node)
 
     def hang_up(self, link: Link) -> None:
         """Close this end; the other one learns of it, if anything gets there."""
@@ -149,6 +155,9 @@ class Network:
         if self._transports.get(node) is not dialler:
             return
         self.events.after(DIAL_SECONDS * (0.75 + self.random.random() / 2), self._dial, dialler)
+        for peer in dialler.peers - self._transports.keys() - self._powered_off:
+            if peer not in dialler.links and self.passes(node, peer) and self.passes(peer, node):
+                dialler.refusing.add(peer)
         for peer in sorted(self._transports):
             # One of a pair dials, so that there is one connection.
             if (
@@ -178,6 +187,12 @@ class Network:
         there.back, back.back = back, there
         dialler.links[peer], far.links[node] = there, back
         self.count["connections"] += 1
+        dialler.refusing.discard(peer)
+        far.refusing.discard(node)
+        dialler.heard[peer], far.heard[node] = (
+            (far, dialler.loop.time()),
+            (dialler, far.loop.time()),
+        )
         dialler.tell_up(peer, far.clock.wall())
         far.tell_up(node, dialler.clock.wall())
 
@@ -232,6 +247,7 @@ class Network:
         for frame in frames:
             if near.links.get(peer) is not link:
                 break
+            near.heard[peer] = link.back.near, near.loop.time()
             self.on_arrival(peer, near.local.node, frame)
             try:
                 near.take(link, frame)
@@ -264,6 +280,10 @@ class SimTransport:
         self.loop = loop
         self.clock = clock
         self.links: dict[NodeId, Link] = {}
+        self.peers: set[NodeId] = set()
+        self.refusing: set[NodeId] = set()
+        self.heard: dict[NodeId, tuple[SimTransport, float]] = {}
+        """Which process of each peer was heard last, and when; for the checks only."""
         self.rpc = Rpc()
         self._written: dict[NodeId, Link] = {}
 
@@ -313,7 +333,12 @@ class SimTransport:
                 self.network.carry(link, frames)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Everyone may reach everyone here."""
+        """Note whose ports are tried; everyone may reach everyone here."""
+        self.peers = {*peers}
+
+    def is_refused(self, node: NodeId) -> bool:
+        """Return whether a dial has found the peer's machine without its process."""
+        return node in self.refusing
 
     def connected(self) -> list[NodeId]:
         """Return the peers that can be sent to, ascending."""

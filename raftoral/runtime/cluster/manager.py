@@ -3,7 +3,7 @@
 Owns no state but what it has just seen. When something has changed, and each second, it compares what
 group 0 holds with what is: it opens the groups that this node belongs to and closes those that it has
 left, brings the groups that it leads to the members that they are meant to have (`members`), gives a
-group its slots, and hands over the runs of a member that is silent or is to leave. Each step is safe to
+group its slots, and hands over the runs of a member that is dead or is to leave. Each step is safe to
 repeat, so nothing here is remembered across a crash.
 """
 
@@ -13,10 +13,12 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final, Protocol
 
+from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, GroupId, Millis, NodeId
-from raftoral.machines import management, retention, runs
+from raftoral.machines import management, owners, retention, runs
 from raftoral.machines.commands import Closed, Forget, OwnSlots, Publish, Retain, SetZone, TakeOver
 from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.members import Members, moved_away
 from raftoral.values import millis_of
 
@@ -74,12 +76,19 @@ class Manager:
     ) -> None:
         self._node = node
         self.incarnation = incarnation
+        self.stopped = ""
+        """The last incarnation of this node that ended on purpose."""
         self._config = config
         self._host = host
         self._wiring = wiring
         self._steps = Steps(host)
         self._members = Members(node, config, host, self._steps)
-        self._leaving_since: dict[tuple[GroupId, NodeId], float] = {}
+        self._liveness = Liveness(node, config, host)
+        self._leaving_since: dict[NodeId, float] = {}
+        self._overdue: set[NodeId] = set()
+        """The nodes that leave the cluster and whose grace is over."""
+        self._may_plan = False
+        """Whether every node can read that a loss is planned."""
         self._closed_since: dict[GroupId, float] = {}
         self.stops = False
         """Whether this node is about to stop, so that its groups are to give it no runs."""
@@ -90,6 +99,8 @@ class Manager:
     def tick(self) -> None:
         """Compare what is with what should be, and start the next steps, if that can bring any."""
         self._ticks += 1
+        zero = self._host.groups[MANAGEMENT].raw.conf
+        self._liveness.observe(zero.members(), zero.voters)
         signs = self._see()
         if signs != self._signs or self._ticks % LOOK_EVERY_TICKS == 0:
             self._look()
@@ -104,7 +115,10 @@ class Manager:
             self._steps.ended,
             groups[MANAGEMENT].store.applied,
             [(group, each.raw.leader, each.raw.conf) for group, each in groups.items()],
-            [node for node in groups[MANAGEMENT].raw.conf.members() if self._answers(node)],
+            [
+                (node, self._liveness.responds(node), self._liveness.is_dead(node))
+                for node in groups[MANAGEMENT].raw.conf.members()
+            ],
         )
 
     def _look(self) -> None:
@@ -121,6 +135,8 @@ class Manager:
         desired = management.groups(topology)
         learning = management.learners(topology)
         leaving = management.leaving(topology)
+        self._count_grace(topology, leaving)
+        self._may_plan = management.cluster_format(topology) >= NEEDS["takeover.planned"]
         for group in desired:
             is_meant = self._node in (*desired[group], *learning.get(group, ()))
             if group in self._host.groups:
@@ -138,6 +154,17 @@ class Manager:
                 # A learner that is to vote is not ready yet; one in memory is as ready as it gets.
                 able = {*conf.voters, *({*conf.learners} - {*desired[group]})}
                 self._serve(group, management.cluster(topology), able, out)
+
+    def _count_grace(self, topology: Reader, leaving: list[NodeId]) -> None:
+        """Every node counts, so that the grace does not start again with a new leader."""
+        now = asyncio.get_running_loop().time()
+        self._leaving_since = {node: self._leaving_since.get(node, now) for node in leaving}
+        usual = millis_of(self._config.leave_grace)
+        self._overdue = {
+            node
+            for node, since in self._leaving_since.items()
+            if (now - since) * 1_000 >= (management.leave_grace(topology, node) or usual)
+        }
 
     def _tell_zone(self, present: list[management.Node]) -> None:
         """Have group 0 know in which zone this node was started."""
@@ -182,81 +209,78 @@ class Manager:
         known = runs.members(reader)
         if self.stops:
             self._mark_as_down(group, known)
-        elif (
-            known.get(self._node) != (self.incarnation, True)
-            and self._node not in leaving
-            and self._node in able
-        ):
-            self._steps.propose(group, "publish", Publish(self._node, self.incarnation).encode())
+        elif self._node in leaving:
+            self._give_up_inherited(group, known)
+        elif known.get(self._node) != (self.incarnation, True) and self._node in able:
+            command = Publish(self._node, self.incarnation, self.stopped if self._may_plan else "")
+            self._steps.propose(group, "publish", command.encode())
         if not self._host.groups[group].raw.is_leader:
             return
         if formed is not None and reader.get(runs.SLOT_MAP) is None:
             bitmap = management.slots_of(group, formed[1])
             self._steps.propose(group, "slots", OwnSlots(bitmap).encode())
-        self._replace_silent(group, known, able, leaving)
+        self._take_over(group, known, able, leaving)
         if self._ticks % FORGET_EVERY_TICKS == 0 and retention.waits(reader):
             self._forget(group)
 
     def _mark_as_down(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
         """Have a group give this node no runs, which stops; alone it keeps them for its next start."""
         up = [node for node, (_, is_up) in known.items() if is_up]
-        if self._node in up and len(up) > 1:
-            self._steps.propose(group, "stops", TakeOver(self._node, [], 0).encode())
+        reader = self._host.groups[group].state
+        untold = (
+            self._may_plan and self._node in known and not owners.is_stopping(reader, self._node)
+        )
+        if {*up} - {self._node} and (self._node in up or untold):
+            command = TakeOver(self._node, [], 0, self._may_plan)
+            self._steps.propose(group, "stops", command.encode())
 
-    def _replace_silent(
+    def _give_up_inherited(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
+        """Give away the runs of an earlier incarnation: a member that is to leave never publishes a new one."""
+        former = known.get(self._node, (self.incarnation,))[0]
+        heirs = [node for node, (_, is_up) in known.items() if is_up and node != self._node]
+        reader = self._host.groups[group].state
+        if former != self.incarnation and any(runs.owned_ids(reader, self._node)):
+            planned = self._may_plan and former == self.stopped
+            command = TakeOver(self._node, heirs, TAKE_OVER_LIMIT, planned)
+            self._steps.propose(group, "inherited", command.encode())
+
+    def _take_over(
         self,
         group: GroupId,
         known: dict[NodeId, tuple[str, bool]],
         able: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
-        """Hand over the runs of members that did not answer for an election timeout, or are down.
+        """Take the runs of members that are dead (`raftoral.runtime.cluster.liveness`), or are members no more.
 
-        A member that is to leave is down before it is gone: it gets nothing new, and has a while to
-        hand over by itself what it owns, so that no attempt is thrown away. So does one that stops, for as
-        long as it answers.
+        A member that is to leave is down before it is gone: it gets nothing new, and hands over each run by
+        itself when that is idle, so that no attempt is thrown away. So does one that stops. Only a node that
+        leaves the cluster has a time limit for that.
         """
+        responds, is_dead = self._liveness.responds, self._liveness.is_dead
         up = [node for node, (_, is_up) in known.items() if is_up]
         voters = self._host.groups[group].raw.status().conf.voters
-        # One that was moved out may have said that it is up just before it heard of that.
-        outside = sorted(node for node in up if node not in able)
-        alive = [node for node in up if node in able and self._answers(node)]
-        answering = {*alive, *filter(self._answers, leaving)}
-        if 2 * sum(node in voters for node in answering) <= len(voters):
+        alive = [node for node in up if node in able and responds(node)]
+        if 2 * sum(map(responds, voters)) <= len(voters):
             return  # Not a quorum: this node is the one that is cut off.
-        silent = sorted({*up} - {*alive, *outside})
-        reader = self._host.groups[group].state
-        for lost in silent:
-            if any(runs.owned_ids(reader, lost)):
-                log.warning(
-                    "group %d: node %d does not answer; other nodes take over its runs", group, lost
-                )
-        for key in [
-            key for key in self._leaving_since if key[0] == group and key[1] not in leaving
-        ]:
-            del self._leaving_since[key]  # It may come back and go again, with as much time.
         heirs = [node for node in alive if node not in leaving]
-        for node in leaving:
-            if node in alive:
+        reader = self._host.groups[group].state
+        for node, (_, is_up) in known.items():
+            # One that was moved out may have said that it is up just before it heard of that.
+            lost = is_dead(node) or (node not in able and (is_up or node != self._node))
+            if not lost and is_up and node in leaving:
                 self._steps.propose(group, f"leaves-{node}", TakeOver(node, heirs, 0).encode())
-        down = known.keys() - {*up, self._node}
-        stopping = {
-            node for node in down if node in able and node not in leaving and self._answers(node)
-        }
-        left = sorted(node for node in down - stopping if any(runs.owned_ids(reader, node)))
-        for lost in (*silent, *outside, *left):
-            if not (lost in leaving and self._may_finish(group, lost)):
-                command = TakeOver(lost, heirs, TAKE_OVER_LIMIT)
-                self._steps.propose(group, f"lost-{lost}", command.encode())
-
-    def _may_finish(self, group: GroupId, node: NodeId) -> bool:
-        """Tell whether a node that is to leave still has time to hand over its runs itself."""
-        now = asyncio.get_running_loop().time()
-        since = self._leaving_since.setdefault((group, node), now)
-        return self._answers(node) and now - since < self._config.leave_grace.total_seconds()
-
-    def _answers(self, node: NodeId) -> bool:
-        return node == self._node or self._host.heard(node) <= self._config.election_timeout_s
+            elif lost or node in self._overdue:
+                owns = any(runs.owned_ids(reader, node))
+                if is_up and owns and node in able:
+                    log.warning(
+                        "group %d: node %d does not answer; other nodes take over its runs",
+                        group,
+                        node,
+                    )
+                if is_up or (owns and heirs):
+                    command = TakeOver(node, heirs, TAKE_OVER_LIMIT, self._may_plan and not lost)
+                    self._steps.propose(group, f"lost-{node}", command.encode())
 
     def _forget(self, group: GroupId) -> None:
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT

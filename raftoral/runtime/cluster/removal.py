@@ -14,9 +14,11 @@ from raftoral.errors import Unavailable, UnknownNode, UsageError
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import RemoveNode
+from raftoral.values import millis_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
+    from datetime import timedelta
 
     from raftoral.ids import GroupId
     from raftoral.kv import Reader
@@ -29,10 +31,10 @@ class Removal:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
 
-    async def ask(self, who: int | str) -> NodeId | None:
+    async def ask(self, who: int | str, grace: timedelta | None = None) -> NodeId | None:
         """Have group 0 note that a node is to leave; return its id, None once it has left.
 
-        Asked again it changes nothing. Raises `UnknownNode` if there is no such node, `UsageError`
+        Asked again it changes nothing but the ``grace`` of its attempts. Raises `UnknownNode` if there is no such node, `UsageError`
         if it is the last one, or if a group has no majority or would lose it; `Unavailable` if group 0
         cannot decide now.
         """
@@ -45,7 +47,9 @@ class Removal:
         node = find(topology, who)
         today = {group: self._routing.voters(group) for group in self._routing.groups()}
         check_rest(topology, node, living, today)
-        command = RemoveNode(node, sorted(living)).encode()
+        command = RemoveNode(
+            node, sorted(living), 0 if grace is None else max(1, millis_of(grace))
+        ).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return None if result[1] == "gone" else node
 

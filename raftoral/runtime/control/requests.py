@@ -43,6 +43,7 @@ from raftoral.machines.step import Refused
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.rules import CURRENT, Rules
 from raftoral.replay.wording import last_key
+from raftoral.runtime.base.backpressure import release_early
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STEPS, Topic
 
@@ -262,6 +263,7 @@ class Requests:
         mark = update_id or self._unique()
         data = await self._checked_payload(chosen, "update", name, payload)
         result = await self._say(chosen, Update(chosen, name, mark, data), by)
+        release_early()
         if result[1] == "answered":
             return _told(Answer(result[2], await self._routing.encryption.open(unpack(result[3]))))
         group = self._routing.group_of(chosen)

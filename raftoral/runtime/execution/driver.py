@@ -140,6 +140,8 @@ class Driver:
         """The runs without an owner that this node is to ask for."""
         self.leaves = False
         """Whether this node is to leave or to stop, so that it begins no attempts."""
+        self.has_deadline = False
+        """Whether it stops or leaves the cluster. A move for balance waits for attempts without a limit."""
         self.closed = False
         """Whether this node has left the group: answers that come now are for nobody."""
 
@@ -199,6 +201,7 @@ class Driver:
 
     def _ready(self, live: Live) -> Ready:
         live.core.held = self.leaves
+        live.core.hurried = self.leaves and self.has_deadline
         try:
             return live.core.ready()
         except StepTooLong:
@@ -300,7 +303,8 @@ class Driver:
         for path, part, _ in live.core.kept_back():
             kept_back.setdefault(path, []).append(part)
         for path, parts in kept_back.items():
-            if (attempt := live.attempts.get(path)) is not None:
+            attempt = live.attempts.get(path)
+            if attempt is not None and not attempt.effect.options.once:
                 attempt.end_if_it_rests(parts)
 
     def note_heartbeats(self, live: Live) -> bool:

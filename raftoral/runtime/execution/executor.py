@@ -36,6 +36,7 @@ from raftoral.replay.history import (
     Logged,
     RunStarted,
     StepSkipped,
+    chained,
     decode,
     is_kind,
     is_log,
@@ -174,37 +175,69 @@ class Executor:
         The generators are built in slices, those of runs that this node owns first.
         """
         self._drop_all()
+        self._load()
+
+    def _load(self) -> None:
         self._definitions.clear()
         self._revisions.clear()
-        self._published = self._published or self._port.published()
         for run_id, owner in runs.live_owners(self._port.reader):
-            self.asleep[run_id] = _asleep(owner)
+            if run_id not in self.live:
+                self.asleep[run_id] = _asleep(owner)
+        self._check_published()
         self._look_at_own()
         self._agenda.add_backlog(self.asleep)
         self._work()
 
     def replaced(self) -> None:
-        """Begin again after a snapshot came in. Attempts that are under way are lost, and count as that."""
-        self._cut |= {
-            each.id: each.core.run.epoch
-            for each in self.live.values()
-            if each.core.run.owner == self._node and not each.core.idle()
-        }
-        self.load()
+        """Begin again after a snapshot came in. Attempts continue where the epoch of their run is unchanged."""
+        kept: list[tuple[Live, Run, list[bytes]]] = []
+        for live in [*self.live.values()]:
+            known = live.core.run
+            if known.owner != self._node or live.core.idle():
+                continue
+            if (missed := self._missed(live)) is None:
+                self._cut[live.id] = known.epoch
+            else:
+                kept.append((self.live.pop(live.id), *missed))
+        self._drop_all(keep_alarms=bool(kept))
+        for live, run, events in kept:
+            self.live[live.id] = live
+            if live.vault is not None:
+                live.vault.backlog.clear()
+            known = live.core.run
+            self._feed(live, Committed(run, known.length, events))
+            live.core.resubmit()
+            if run.fault != known.fault or (not events and run != known):
+                self._parked(run)
+        self._load()
         self._cut = {run_id: epoch for run_id, epoch in self._cut.items() if self.is_live(run_id)}
+
+    def _missed(self, live: Live) -> tuple[Run, list[bytes]] | None:
+        """Return a run as a snapshot has it, and the events that were skipped; None if it has to be rebuilt."""
+        reader, known = self._port.reader, live.core.run
+        run = runs.find(reader, live.id)
+        if run is None or not run.live or live.core.replay is None:
+            return None
+        if (run.epoch, run.generation) != (known.epoch, known.generation):
+            return None
+        events = runs.history(reader, live.id, known.length)
+        if chained(known.chain, events) != run.chain:
+            return None
+        return run, events if run.beside == known.beside else [*events, *runs.beside(reader, run)]
 
     def close(self) -> None:
         """Drop every generator and stop what is under way; what is not settled is run again."""
         self._closed = self._driver.closed = True
         self._drop_all()
 
-    def _drop_all(self) -> None:
+    def _drop_all(self, *, keep_alarms: bool = False) -> None:
         for live in self.live.values():
             self._drop(live)
         self.live.clear()
         self.asleep.clear()
         self._agenda.clear()
-        self._alarms.clear()
+        if not keep_alarms:
+            self._alarms.clear()
         self._behind.clear()
         self._slow.clear()
         self._young.clear()
@@ -517,6 +550,7 @@ class Executor:
         """
         if not self._published and self._port.published():
             self._published = True
+            self._driver.leaves |= self._node not in runs.members_up(self._port.reader)
             self._look_at_own()
 
     def _look_at_own(self) -> None:
@@ -549,13 +583,16 @@ class Executor:
                 self._drop(live)
             return
         self._agenda.add(run.id)
-        if live is not None and live.vault is not None and live.core.replay is not None:
-            live.vault.backlog.append(Committed(run, base, events))
-        elif live is not None:
-            core = live.core
-            self._follow(live, lambda: core.step(Committed(run, base, events)))
+        if live is not None:
+            self._feed(live, Committed(run, base, events))
         elif run.id in self.asleep:
             self.asleep[run.id] = _asleep(run.owner)  # It waits for something else now.
+
+    def _feed(self, live: Live, committed: Committed) -> None:
+        if live.vault is not None and live.core.replay is not None:
+            live.vault.backlog.append(committed)
+        else:
+            self._follow(live, lambda: live.core.step(committed))
 
     def _regenerated(self, run: Run) -> None:
         """Replay a run again: what this node knows of it belongs to another history."""
@@ -741,8 +778,9 @@ class Executor:
                 live.core.step(TimeReached(path))
         self._work()
 
-    def tick(self) -> None:
+    def tick(self, *, leaves_cluster: bool = False) -> None:
         """Do what waits for no event: timers, runs whose definition was missing, young runs."""
+        self._driver.has_deadline = self._stops or leaves_cluster
         self.catalog_changed()
         self._check_published()
         self._grow_up()
@@ -752,7 +790,7 @@ class Executor:
             self._driver.adopt(self._driver.to_adopt.pop(run_id), self._node)
         if self._published:
             self._send_away_if_it_leaves(runs.members_up(self._port.reader))
-        if self._driver.leaves:
+        if self._driver.leaves and self._driver.has_deadline:
             for live in self.live.values():
                 self._driver.end_what_rests(live)
 
@@ -837,7 +875,7 @@ class Executor:
 
     def stop(self) -> None:
         """Begin no attempts from now on; what this node owns goes to others once it is marked as down."""
-        self._stops = self._driver.leaves = True
+        self._stops = self._driver.leaves = self._driver.has_deadline = True
 
     def under_way(self) -> list[Attempt]:
         """Return the attempts that this node makes now."""
@@ -876,7 +914,9 @@ class Executor:
         for live in [live for live in own if live.core.idle()][:LEAVES_PER_TICK]:
             self._driver.hand_over(live, home_of(live.id, up), "its node leaves")
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
-            command = TakeOver(self._node, up, ASLEEP_PER_TICK)
+            command = TakeOver(self._node, up, ASLEEP_PER_TICK, planned=True)
+            if self._port.refusal(command.encode()):
+                command = TakeOver(self._node, up, ASLEEP_PER_TICK)
             self._port.submit(command.encode(), lambda _answer: None)
 
 

@@ -70,6 +70,11 @@ def _own(engine: Observed) -> Iterator[Metric]:
     yield _times(
         "commit_seconds", "From an owner's proposal until it is applied here.", {"": tally.commits}
     )
+    yield _metric(
+        "requests_waiting lane",
+        "Requests that wait for admission.",
+        {name: lane.waiting for name, lane in engine.lanes.items()},
+    )
     yield _metric("ready", "1 if this node can serve requests.", not engine.waiting)
     yield _metric(
         "peers", "Nodes that this one is connected to.", len(engine.transport.connected())

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId, Millis, NodeId
+    from raftoral.runtime.base.backpressure import Lane
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.cluster.conditions import Condition, Conditions
     from raftoral.runtime.cluster.releases import Releases
@@ -42,6 +43,7 @@ class Observed(Protocol):
     transport: Network
     executors: dict[GroupId, Executor]
     tally: Tally
+    lanes: dict[str, Lane]
     warnings: list[WarningView]
     is_settled: bool
     asking: str

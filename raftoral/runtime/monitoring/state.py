@@ -19,6 +19,7 @@ from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.cluster.conditions import Condition
 from raftoral.runtime.cluster.members import HEARD_WITHIN_S
+from raftoral.runtime.monitoring.handovers import awaited
 from raftoral.runtime.monitoring.health import Seen, warnings_of
 from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView
 
@@ -253,10 +254,11 @@ def _here_only(engine: Observed) -> list[WarningView]:
 async def cluster_view(engine: Observed) -> ClusterView:
     """Return the cluster as a whole."""
     reader = engine.host.groups[MANAGEMENT].state
-    groups, gaps, lags = await asyncio.gather(
+    groups, gaps, lags, delays = await asyncio.gather(
         groups_of_all(engine),
         engine.services.versions.gaps(),
         engine.services.routing.ask_all("group.lag", partial(serve_lag, engine), []),
+        awaited(engine),
     )
     behind = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
     for view in groups.views:
@@ -274,7 +276,7 @@ async def cluster_view(engine: Observed) -> ClusterView:
         definitions=_count(catalog.all_definitions(reader)),
         warnings=[*warnings_of(seen), *_here_only(engine)],
         waiting=seen.waiting,
-        plan=_plan(engine, reader),
+        plan="\n".join([_plan(engine, reader), *delays]),
         format=management.cluster_format(reader),
         upgrade=seen.upgrade,
     )

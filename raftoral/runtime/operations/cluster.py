@@ -57,9 +57,13 @@ class Nodes(
 
 
 class RemoveNode(Operation[None], route="POST /v1/nodes/{node}/remove", scope="admin"):
-    """Remove a node permanently, by number or name. The list of nodes shows the progress."""
+    """Remove a node permanently, by number or name. The list of nodes shows the progress.
+
+    `grace` is how long its running activities have to end, such as `10m`; an hour by default.
+    """
 
     node: Annotated[int | str, Kind(_node)]
+    grace: Duration | None = None
 
 
 class Queues(

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.ids import MANAGEMENT, GroupId, NodeId, Term
 from raftoral.machines.commands import JOIN
 from raftoral.raft.messages import ConfState, SnapshotMeta
+from raftoral.runtime.settings import STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.storage.base import Identity, NodeStore
 from tests.sim.cluster import CONVERGES, EQUAL_BYTES, Cluster, Options
+from tests.sim.faults import CALM
 from tests.sim.node import BEGINNING, SimNode
 from tests.sim.stack.callers import Caller, Founder
 from tests.sim.stack.flows import Journal, registry
@@ -39,6 +41,7 @@ class StackCluster(Cluster):
     """The whole stack of one seed: group 0, two execution groups, three or four nodes."""
 
     execution: tuple[GroupId, ...] = EXECUTION
+    stop_grace_s = STOP_GRACE_S
 
     def __init__(self, seed: int, options: Options) -> None:
         self.journal = Journal()
@@ -50,6 +53,11 @@ class StackCluster(Cluster):
         self.clients: list[Any] = [Caller(self, number) for number in range(options.clients)]
         self.checkers._check_state = lambda *_: None  # type: ignore[method-assign]
         self._chance_of_activities = Random(seed + 1)
+        self._machines = Random(seed + 2)
+        self.takeover_after_s = (
+            TAKEOVER_AFTER_S if options.faults is CALM else (0.0, 2.0, TAKEOVER_AFTER_S)[seed % 3]
+        )
+        """Mostly shorter than the faults, so that runs are also taken from owners that are alive."""
         self.paused: list[tuple[str, str]] = []
         """Runs that somebody has paused and has to let go on, each with the request."""
         self.changed: list[tuple[str, str, str]] = []
@@ -108,6 +116,13 @@ class StackCluster(Cluster):
             return await work(engine)
 
         node.run(main, done)  # type: ignore[arg-type]  # a plain function does as well
+
+    def on_crash(self, node: SimNode) -> None:
+        """Let some crashes take the machine with them, so that its port is silent."""
+        super().on_crash(node)
+        if self.faults.crash_rate and self._machines.random() < 0.25:
+            self.count["machines off"] += 1
+            self.network.power_off(node.id)
 
     def on_management(self, index: Index, command: bytes, result: Result) -> None:
         """Take note of what a member of group 0 has applied."""

@@ -7,6 +7,7 @@ from typing import Final
 from tests.sim.soak import Layer
 from tests.sim.stack.cluster import StackCluster
 from tests.sim.stack.moving import MovingCluster
+from tests.sim.stack.routine import RoutineCluster
 
 RARE: Final = (
     "asked to cancel",
@@ -28,6 +29,7 @@ RARE: Final = (
     "links clogged",
     "logs truncated",
     "machines asleep",
+    "machines off",
     "migrated",
     "owners changed",
     "partitions",
@@ -54,6 +56,8 @@ RARE: Final = (
     "sleeps of all machines",
     "snapshots installed",
     "starts acknowledged",
+    "takeovers from the dead",
+    "takeovers from the silent",
     "waits answered",
 )
 """What a long soak must have seen; what stays at zero was not tested."""
@@ -63,4 +67,17 @@ GROUPS: Final = Layer(
     "groups",
     MovingCluster,
     (*RARE, "groups entered again", "groups left", "places moved", "zones set"),
+)
+ROUTINE: Final = Layer(
+    "routine",
+    RoutineCluster,
+    (
+        "kills",
+        "pauses",
+        "places moved",
+        "removals",
+        "snapshots installed",
+        "stops",
+        "stops unheard",
+    ),
 )

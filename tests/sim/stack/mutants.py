@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.machines import owners
+from raftoral.groups.host import Host
+from raftoral.machines import management, owners
 from raftoral.owner import deciding
 from raftoral.owner.core import RunOwner
+from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
+from raftoral.runtime.execution.executor import Executor
+from raftoral.storage.base import NodeStore
 from tests.sim.mutants import Mutant
 
 if TYPE_CHECKING:
@@ -39,6 +43,41 @@ def _forget_lost_owners(_right: object) -> object:
 def _close_before_it_is_told(_right: object) -> object:
     return lambda _self, _topology, _group: True
 
+
+def _returning(value: object) -> Callable[[object], object]:
+    return lambda _right: lambda *_arguments: value
+
+
+def _silent_is_dead(_right: object) -> object:
+    return lambda self, node: not self.responds(node)
+
+
+def _closed_is_refused(_right: object) -> object:
+    return lambda self, node: node not in self._transport.connected()
+
+
+def _hurry_moves(right: Callable[..., None]) -> object:
+    def take_over(self: Manager, group: Any, known: Any, able: Any, leaving: Any) -> None:
+        self._overdue |= {*leaving}
+        right(self, group, known, able, leaving)
+
+    return take_over
+
+
+def _all_planned(_right: object) -> object:
+    return owners.losses
+
+
+ROUTINE_MUTANTS: Final = (
+    Mutant("take a busy node for dead", Liveness, "is_dead", _silent_is_dead),
+    Mutant("take a closed connection for a refused one", Host, "is_refused", _closed_is_refused),
+    Mutant("end attempts with a snapshot", Executor, "_missed", _returning(None)),
+    Mutant("cut off attempts for a move", Manager, "_take_over", _hurry_moves),
+    Mutant("ignore the grace of a removal", management, "leave_grace", _returning(None)),
+    Mutant("count a stop as a crash", owners, "is_stopping", _returning(False)),
+    Mutant("forget a clean exit", NodeStore, "last_stopped", _returning("")),
+    Mutant("count a crash as planned", owners, "planned_losses", _all_planned),
+)
 
 MOVE_MUTANTS: Final = (
     Mutant("remove the data of a member", Manager, "_has_left", _close_before_it_is_told),

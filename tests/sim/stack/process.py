@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed
 from raftoral.ids import MANAGEMENT, GroupId
+from raftoral.machines import management
+from raftoral.machines.commands import TakeOver, decode
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.execution.watchdog import Watchdog
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
     from tests.sim.stack.cluster import StackCluster
 
 REQUEST_S = 2.0
+
+BUSY_IS_NOT_DEAD = "a member loses its runs only if its process has ended or was silent for long"
 
 
 class Unwatched(Watchdog):
@@ -98,6 +103,8 @@ class StackProcess(Process):
             heartbeat_ticks=shape.heartbeat_ticks,
             election_ticks=shape.election_ticks,
             request_timeout_s=REQUEST_S,
+            stop_grace=timedelta(seconds=cluster.stop_grace_s),
+            takeover_after=timedelta(seconds=cluster.takeover_after_s),
         )
         parts = Parts(
             self.clock,
@@ -149,7 +156,32 @@ class StackProcess(Process):
 
         host.add_group = added  # type: ignore[method-assign]  # looks and passes on
         host.on_snapshot = installed
+        assert self.engine is not None
+        steps = self.engine._manager._steps  # type: ignore[union-attr]
+        propose = steps.propose
+
+        def checked(gid: GroupId, what: str, command: bytes) -> None:
+            if isinstance(taken := decode(command), TakeOver) and taken.limit:
+                self._check_takeover(host, gid, taken)
+            propose(gid, what, command)
+
+        steps.propose = checked  # type: ignore[method-assign, assignment]
         cluster.network.join(self.transport)
+
+    def _check_takeover(self, host: Host, gid: GroupId, command: TakeOver) -> None:
+        """Compare the decision to take a voter's runs with what the network has really delivered."""
+        lost, cluster = command.lost, self.stack
+        leaves = lost in management.leaving(host.groups[MANAGEMENT].state)
+        if lost == self.node.id or leaves or lost not in host.groups[gid].raw.conf.voters:
+            return
+        process, at = self.transport.heard.get(lost, (None, 0.0))
+        silent_s = self.loop.time() - at
+        if process is None or process.loop.dead:
+            cluster.count["takeovers from the dead"] += 1
+        elif silent_s >= cluster.takeover_after_s - 0.001:
+            cluster.count["takeovers from the silent"] += 1
+        else:
+            cluster.checkers.fail(BUSY_IS_NOT_DEAD, f"group {gid}: node {lost}, {silent_s:.1f} s")
 
     def _watch(self, group: Group) -> None:
         cluster, node, gid = self.stack, self.node.id, group.gid

@@ -1,0 +1,55 @@
+"""Which peers are dead, as opposed to busy.
+
+Elections follow a short silence, because a wrong one is cheap. A takeover repeats activities and fails
+`at_most_once` steps, so it needs evidence: a refused connection, or a much longer silence.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftoral.groups.host import Host
+    from raftoral.ids import NodeId
+    from raftoral.runtime.config import NodeConfig
+
+
+class Liveness:
+    """One node's view of its peers; all methods belong to the node's loop."""
+
+    def __init__(self, node: NodeId, config: NodeConfig, host: Host) -> None:
+        self._node = node
+        self._host = host
+        self._election_s = config.election_timeout_s
+        self._takeover_s = config.takeover_after.total_seconds()
+        self._silent_s: dict[NodeId, float] = {}
+        self._observed_at: float | None = None
+
+    def observe(self, members: Collection[NodeId], voters: Collection[NodeId]) -> None:
+        """Add the time since the last call to the silence of the cluster's ``members``.
+
+        Time in which this node was itself paused or isolated does not count: it says nothing about them.
+        """
+        now = asyncio.get_running_loop().time()
+        passed = 0.0 if self._observed_at is None else now - self._observed_at
+        self._observed_at = now
+        peers = {*members, *self._silent_s} - {self._node}
+        if not any(map(self.responds, peers)) and [*voters] != [self._node]:
+            passed = 0.0
+        for node in peers:
+            longer = self._silent_s.get(node, 0.0) + min(passed, self._election_s)
+            self._silent_s[node] = min(longer, self._host.heard(node))
+
+    def responds(self, node: NodeId) -> bool:
+        """Return whether a node was heard within an election timeout."""
+        return node == self._node or self._host.heard(node) <= self._election_s
+
+    def is_dead(self, node: NodeId) -> bool:
+        """Return whether the runs of a node may be taken from it."""
+        if self.responds(node):
+            return False
+        silent_s = self._silent_s.setdefault(node, 0.0)
+        return self._host.is_refused(node) or silent_s >= self._takeover_s

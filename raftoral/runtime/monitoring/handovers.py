@@ -1,0 +1,42 @@
+"""What a move or a removal waits for: the runs that a member still owns in a group that it is leaving."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines import management, runs
+
+if TYPE_CHECKING:
+    from raftoral.runtime.monitoring.observed import Observed
+    from raftoral.values import Value
+
+NAMED_MAX: Final = 10
+"""How many runs are named for one node."""
+
+
+async def serve_busy(engine: Observed) -> Value:
+    """Return the runs with attempts here, in the groups in which this node takes no new work."""
+    busy = {
+        attempt.context.run_id
+        for group, executor in engine.executors.items()
+        if engine.node not in runs.members_up(engine.host.groups[group].state)
+        for attempt in executor.under_way()
+    }
+    return [len(busy), *sorted(busy)[:NAMED_MAX]]
+
+
+async def awaited(engine: Observed) -> list[str]:
+    """Return a sentence for each node whose activities delay a change of members."""
+    routing = engine.services.routing
+    topology = routing.topology
+    moves = len(management.resting(topology)) < len(management.groups(topology))
+    if not (moves or management.leaving(topology)):
+        return []
+    found = await routing.ask_all("node.busy", partial(serve_busy, engine), [])
+    return [
+        f"node {node} waits for the activities of {'run' if count == 1 else f'{count:,} runs:'} "
+        + ", ".join([*named, "..."] if count > len(named) else named)
+        for node, (count, *named) in sorted(found.items())
+        if count
+    ]
