@@ -139,11 +139,13 @@ class RocksDisk:
         size = batch.size_in_bytes()
         try:
             self._db.write(batch, self._plain)
+            if sync:
+                # A synced write would hold the GIL while it waits for the disk; this releases it.
+                self._db.flush_wal(sync=True)
         except Exception as error:
             raise StorageFailed(f"cannot write to {self.path}: {error}") from error
         if sync:
-            # A synced write would hold the GIL while it waits for the disk; `flush_wal` releases it.
-            self.sync()
+            self._folder.mark(self._db.latest_sequence_number())
         self._room.wrote(size)
 
     def sync(self) -> None:
