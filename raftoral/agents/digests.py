@@ -10,8 +10,9 @@ import dataclasses
 import sys
 from base64 import urlsafe_b64encode
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
 from functools import partial
@@ -22,10 +23,12 @@ from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from raftoral.convert import has_fields, to_plain
-from raftoral.errors import RaftoralError
 from raftoral.replay.frames import is_library
 
 _SCALARS: Final = (type(None), str, Number, date, time, timedelta, PurePath, Enum, range)
+
+_IDENTITY: Final = ("auth", "base_url", "headers", "params")
+"""The attributes that say on whose behalf an HTTP client calls."""
 
 _INCIDENTAL: Final = frozenset({"metadata", "retry", "timestamp", "tool_call_id", "ui_visibility"})
 """The fields of a message's parts that are bookkeeping, or differ between two runs of one conversation."""
@@ -62,8 +65,9 @@ class _Reader:
     def read(self, value: object) -> bytes:
         if id(value) not in self._seen:
             self._seen[id(value)] = value, b"cycle"
-            digest = blake2b(value.__class__.__name__.encode() + b"\0", digest_size=16)
-            digest.update(self._contents(value))
+            digest = blake2b(type(value).__name__.encode() + b"\0", digest_size=16)
+            with suppress(Exception):  # What refuses to be read counts by its class alone.
+                digest.update(self._contents(value))
             self._seen[id(value)] = value, digest.digest()
         return self._seen[id(value)][1]
 
@@ -98,25 +102,35 @@ def _state(value: Any) -> object:
         own = not is_library(value.__module__ or "", value.__code__.co_filename)
         return value.__qualname__, (value.__defaults__, _captured(value)) if own else None
     attributes = _attributes(value)
-    module = value.__class__.__module__
+    module = type(value).__module__
     file = getattr(sys.modules.get(module), "__file__", None) or ""
-    if (
-        has_fields(type(value))
-        or isinstance(value, SimpleNamespace)
-        or not is_library(module, file)
-    ):
-        return attributes
+    own = isinstance(value, SimpleNamespace) or not is_library(module, file)
+    return attributes if own or has_fields(type(value)) else _library_state(value, attributes)
+
+
+def _library_state(value: Any, attributes: dict[str, Any]) -> object:
+    """Return the stable part of a client, a pool, a row or the like, whose private state changes with use."""
+    if value.__class__ is not type(value):  # A lazy proxy, such as Django's ``request.user``.
+        return getattr(value, "_wrapped", None) or getattr(value, "__wrapped__", None)
     if callable(reveal := getattr(value, "get_secret_value", None)):
         return reveal()
-    try:
-        return to_plain(value)
-    except RaftoralError:
-        # A client, a pool or a row of an ORM: its private state changes as it is used.
-        return {
-            name: each
-            for name, each in attributes.items()
-            if _is_scalar(each) and not name.startswith("_")
-        }
+    if (plain := to_plain(value)) is not value:
+        return plain
+    if isinstance(value, Sequence):
+        return [*value]
+    name = type(value).__name__
+    if name.lower().endswith(("url", "queryparams")):
+        return str(value)
+    if name.endswith("Auth"):
+        return attributes
+    if type(value).__module__.startswith("sqlalchemy."):
+        return None  # Sessions and the states of rows are numbered.
+    public = {key: each for key, each in attributes.items() if key[:1] != "_" and _is_scalar(each)}
+    for key in _IDENTITY if name.endswith(("Client", "Session")) else ():
+        with suppress(Exception):  # It has none, or its property raises.
+            each = getattr(value, key)
+            public[key] = None if isinstance(each, MethodType) else each
+    return public
 
 
 def _captured(function: FunctionType) -> list[object]:

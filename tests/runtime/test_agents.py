@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import re
 import threading
@@ -33,6 +34,7 @@ from pydantic_ai.messages import (
 )
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage, RunUsage, UsageLimits
+from sqlalchemy import create_engine, orm
 
 from raftoral import (
     Compute,
@@ -323,6 +325,12 @@ CLIENT = httpx.Client(trust_env=False)
         lambda user: {"deps": Session(user)},
         lambda user: {"deps": {"key": SecretStr(user)}},
         lambda user: {"deps": partial(print, user)},
+        lambda user: {"deps": argparse.Namespace(user=user)},
+        lambda user: {"deps": httpx.AsyncClient(auth=(user, "x"), verify=False, trust_env=False)},
+        lambda user: {
+            "deps": httpx.AsyncClient(headers={"User": user}, verify=False, trust_env=False)
+        },
+        lambda user: {"deps": (user, orm.Session(create_engine("sqlite://")))},
         lambda user: {"instructions": f"You serve {user}."},
         lambda user: {"message_history": [ModelRequest.user_text_prompt(f"I am {user}")]},
         lambda user: {"model_settings": {"extra_headers": {"user": user}}},
