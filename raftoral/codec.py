@@ -270,15 +270,17 @@ def _canonical_tagged(value: Any, depth: int) -> list[Any]:
     extra = value.extra
     if extra is None:
         return [_MARK, value.tag, payload]
-    inner = max(
-        depth - (not isinstance(value, (dict, list))), 0
-    )  # An atom has no level of its own.
-    return [
-        _MARK,
-        value.tag,
-        payload,
-        extra if type(extra) is bytes else _canonical(extra, inner, floats=True),
-    ]
+    if type(extra) not in _PLAIN:
+        has_keys = kind is TaggedMap and type(extra) is list
+        if not has_keys and (type(extra) not in (list, int) or not _is_flat(extra)):
+            raise _Unfit("has a damaged tag")
+        # The keys of a map are on the level of its values; nothing else here is nested.
+        extra = _canonical(extra, depth if has_keys else 0, floats=True)
+    return [_MARK, value.tag, payload, extra]
+
+
+def _is_flat(extra: Any) -> bool:
+    return type(extra) is int or all(type(item) in (str, bytes, int) for item in extra)
 
 
 def _from_list(items: list[Any]) -> Any:

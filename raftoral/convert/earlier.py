@@ -175,10 +175,10 @@ def _records(stored: Any, optional: _Optional) -> Iterator[dict[str, Any]]:
 
 
 def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
-    """Yield sets of fields, the likely ones first: new fields are few, and usually the last of their class."""
-    for count in range(1, len(fields) + 1):
-        yield fields[:count]
-    for count in range(1, len(fields)):
+    """Yield sets of fields, the likely ones first: new fields are few, and usually next to each other."""
+    for start, end in combinations(range(len(fields) + 1), 2):
+        yield fields[start:end]
+    for count in range(2, len(fields)):
         yield from combinations(fields, count)
 
 

@@ -275,7 +275,7 @@ def _compare(value: Any, back: Any) -> None:
         names = kind.__qualname__, type(back).__qualname__
         if names[0] == names[1] and kind is not type(back):
             names = f"{kind.__module__}.{names[0]}", f"{type(back).__module__}.{names[1]}"
-        if names[0] == names[1]:
+        if kind is type(back):
             raise Unfit(
                 f"this `{names[0]}` would come back with another value; store all that it holds"
             )

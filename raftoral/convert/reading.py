@@ -155,6 +155,9 @@ def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
     """Read a type part by part that msgspec refuses: a union of classes or an unresolved name is in it."""
     kind = bare(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
+    classes = [typing.get_origin(each) or each for each in (kind, *parts)]
+    if has_fields(type(value)) and type(value) in classes:
+        return value  # An object inside raw data is not validated again.
     if outer in (typing.Union, types.UnionType):
         records = [part for part in parts if has_fields(part)]
         if not records:

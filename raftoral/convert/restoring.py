@@ -87,7 +87,8 @@ _ABSTRACT: Final[dict[Any, Any]] = {
     abc.Sequence: list, abc.MutableSequence: list, abc.Collection: list, abc.Iterable: list,
     abc.Set: set, abc.MutableSet: set, abc.Mapping: dict, abc.MutableMapping: dict,
 }  # fmt: skip
-_MISSING: Final = object()
+_MISSING: Final = Ellipsis
+"""No stored value, and not of a type that a field may declare."""
 
 
 def reader_of(kind: Any) -> Reader:

@@ -16,6 +16,7 @@ from raftoral.lang.compile import Compiled, Source, compile_source
 from raftoral.registry.files import beside
 from raftoral.replay.effects import Workflow
 from raftoral.replay.history import RunEnded, RunStarted
+from raftoral.tagged import flat
 from raftoral.testing.trials import _definitions, _Trying
 from raftoral.testing.world import World
 
@@ -62,6 +63,10 @@ class Python(_Trying):
         own = [one for one in workflows if one.version == trial.version]
         children = [one for one in _definitions(self.compiled, trial) if one.name != trial.workflow]
         return World(Registry(workflows=own), definitions=children, mocks=mocks)
+
+    def frame(self, last: RunEnded, failure: str | None, elapsed: int) -> list[Any]:
+        """Return what the expectations see: plain data, as the language has it."""
+        return [*map(flat, super().frame(last, failure, elapsed))]
 
 
 def told(events: tuple[Event, ...]) -> list[object]:

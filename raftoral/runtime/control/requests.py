@@ -27,6 +27,7 @@ from raftoral.ids import Epoch
 from raftoral.machines import mail, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
+    JOIN,
     BeatCallback,
     Cancel,
     CompleteCallback,
@@ -132,11 +133,12 @@ class Requests:
 
         try:
             await begin(version)
-        except (RunConflict, InvalidInput):
-            known = await self._known(chosen)
+        except (RunConflict, InvalidInput) as error:
+            known = await self._known(chosen) if await self._is_kept(chosen) else None
             if known is not None and known.name == name:
                 # It may be the same start again: another version, or other rules, store another input.
-                rules = await self._starts.rules_for(chosen, self._lookup)
+                joins = policy == JOIN or isinstance(error, RunConflict)
+                rules = await self._starts.rules_for(chosen) if joins else None
                 with suppress(RunConflict, InvalidInput):
                     await begin(version or known.version, rules)
                     return chosen

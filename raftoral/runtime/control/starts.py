@@ -114,7 +114,7 @@ class Starts:
         """Return the rules of a run that starts now."""
         return for_new_runs(management.cluster_format(self.routing.topology))
 
-    async def rules_for(self, run_id: RunId, _lookup: object = None) -> Rules:
+    async def rules_for(self, run_id: RunId) -> Rules:
         """Return the rules by which a start has to store its input to join that run, if there is one."""
         if self.rules() is CURRENT:
             with suppress(UnknownRun, ResultExpired):
