@@ -56,6 +56,7 @@ NEEDS: Final = {
     "retain": 3,
     "event:retry.kept": 3,
     "takeover.planned": 3,
+    "handover.planned": 3,
     "publish.stopped": 3,
     "remove.grace": 3,
     # These two begin a format, so they are only written where every node can read it.

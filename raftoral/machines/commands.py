@@ -516,7 +516,7 @@ class HandOver(Command):
 
     With ``lacks`` the node does not have the code or the activities of that version, so it gets no
     new runs of it until it starts again. ``cut`` says that attempts are under way, which end with
-    it. Fenced by the epoch.
+    it; ``planned``, that their loss does not count towards parking. Fenced by the epoch.
     """
 
     tag = "handover"
@@ -526,6 +526,7 @@ class HandOver(Command):
     to: NodeId
     lacks: bool = False
     cut: bool = False
+    planned: bool = False
 
 
 @command

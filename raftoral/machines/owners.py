@@ -120,7 +120,7 @@ def hand_over(step: Step, command: commands.HandOver) -> Result:
     if command.to:
         if command.to not in runs.members_up(step.txn):
             return ["refused", "stale", "that member is not up"]
-        _assign(step, run.id, command.to, lost=command.cut)
+        _assign(step, run.id, command.to, lost=command.cut, on_purpose=command.planned)
         return ["ok", command.to]
     if command.lacks and run.owner:
         lacking = _lacking(step.txn)
@@ -130,7 +130,15 @@ def hand_over(step: Step, command: commands.HandOver) -> Result:
     refused = tuple(dict.fromkeys((*run.refused, *filter(None, (run.owner,)))))
     able = [node for node in runs.members_up(step.txn) if node not in refused]
     home = home_of(run.id, able)
-    _assign(step, run.id, home, reason=command.reason, refused=refused, lost=command.cut)
+    _assign(
+        step,
+        run.id,
+        home,
+        reason=command.reason,
+        refused=refused,
+        lost=command.cut,
+        on_purpose=command.planned,
+    )
     return ["ok", home]
 
 
@@ -199,6 +207,7 @@ def _assign(
     reason: str = "",
     refused: tuple[NodeId, ...] = (),
     lost: bool = False,
+    on_purpose: bool = False,
 ) -> None:
     """Give a run to ``owner`` under a new epoch; `NOBODY` parks it, for ``reason``.
 
@@ -210,7 +219,7 @@ def _assign(
     if lost:
         now = Millis(max(step.now, known[-1] + 1)) if known else step.now
         known = (*known, now)[-LOSSES_KEPT:]
-        if is_stopping(step.txn, run.owner):
+        if on_purpose or is_stopping(step.txn, run.owner):
             planned = (*planned, now)
     new = run._replace(
         owner=owner,

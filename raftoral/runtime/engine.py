@@ -69,6 +69,7 @@ if TYPE_CHECKING:
 
     from raftoral.machines import execution
     from raftoral.registry.app import Registry
+    from raftoral.registry.definition import Definition
     from raftoral.runtime.cluster.joining import Membership
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.views import ClusterView, DefinitionView, NodeView
@@ -440,17 +441,22 @@ class Engine:
         self.transport.set_peers(self._seeds.corrected(peers))
 
     # -------------------------------------------------------------- events
-    def application_changed(self) -> None:
-        """Begin anew with what the application registers now, and tell the groups.
+    def application_changed(self, amended: str = "") -> None:
+        """Begin anew with what the application registers now, and have the groups offer their parked runs again.
 
-        Runs that were parked because this node could not go on with them come back with the new
-        incarnation's `Publish`.
+        Attempts continue, except those of the workflow ``amended``. In development any code may have been
+        replaced, so there the node becomes a new incarnation.
         """
         assert self._manager is not None, "the application changes after the start"
-        self._manager.stopped = self.incarnation
-        self.incarnation = self._manager.incarnation = self._parts.unique()
+        if self.config.dev:
+            self._manager.stopped = self.incarnation
+            self.incarnation = self._manager.incarnation = self._parts.unique()
+            for executor in self.executors.values():
+                executor.load()
+            return
         for executor in self.executors.values():
-            executor.load()
+            executor.replaced(amended)
+        self._manager.republish()
 
     def _applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
         if group == MANAGEMENT:
@@ -462,7 +468,7 @@ class Engine:
                 executor.catalog_changed()
             for event in events:
                 if isinstance(event, management.Amended):
-                    asyncio.get_running_loop().call_soon(self._amended, event.definition.kind)
+                    asyncio.get_running_loop().call_soon(self._amended, event.definition)
             return
         if events and type(events[0]) is Rewritten:
             self._replaced(group, _index)
@@ -479,12 +485,13 @@ class Engine:
         if self._tls is not None:
             self._tls.revoked |= access.revoked_certificates(self.host.groups[MANAGEMENT].state)
 
-    def _amended(self, kind: str) -> None:
+    def _amended(self, definition: Definition) -> None:
         """Let runs go on with corrected code. Running attempts stay, if the old code is kept for them."""
         topology = self.host.groups[MANAGEMENT].state
-        is_kept = kind == "rwf" and management.cluster_format(topology) > OLDEST
+        is_kept = definition.kind == "rwf" and management.cluster_format(topology) > OLDEST
         if not is_kept or any(each.owners()[NOBODY] for each in self.executors.values()):
-            self.application_changed()  # Only this gives owners to runs that have none.
+            # Only this gives owners to runs that have none.
+            self.application_changed("" if is_kept else definition.name)
         for executor in self.executors.values():
             executor.amended()
 

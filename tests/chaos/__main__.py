@@ -41,7 +41,9 @@ def run(seconds: float, seed: int, folder: Path, layer: str = "consensus") -> Fi
     ids = mixed.MixedIds(seed) if mix else Ids(seed)
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
     app = APP.with_name("mixed_app.py") if mix else APP
-    with Cluster(folder, app=app, environment=environment) as cluster:
+    # Stopped nodes lose their runs too, so that the fencing of an owner that wakes up is tested.
+    options = ("--takeover-after", "0")
+    with Cluster(folder, app=app, environment=environment, arguments=options) as cluster:
         urls = [member.url for member in cluster.members]
         kind = mixed.MixedCaller if mix else Caller
         callers = [kind(number, urls, ids, record, over) for number in range(CLIENTS)]

@@ -174,7 +174,7 @@ class Spread(Cluster):
                 (f"{network.address(number - 1)}:7400",) if number > 1 else (),
                 APP,
                 ("--insecure", "--trust", "all", "--name", f"n{number}", "--groups", "1"),
-                environment,
+                {**environment, "RAFTORAL_TAKEOVER_AFTER": "0"},  # Shorter than any cut.
                 ("ip", "netns", "exec", network.name(number)),
             )
             for number in range(1, NODES + 1)

@@ -154,7 +154,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three nodes that serve, with one group, so that who leads it leads all runs."""
     journal = tmp_path / "journal"
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
-    options = ("--groups", "1")
+    options = ("--groups", "1", "--takeover-after", "0")  # A stopped node loses its runs at once.
     with Cluster(tmp_path, app=APP, environment=environment, arguments=options) as cluster:
         yield cluster
 

@@ -56,10 +56,11 @@ def waits(_given: int) -> Flow[str]:
 
 
 class Service(StackCluster):
-    """Three nodes without faults that note each attempt."""
+    """Nodes without faults that note each attempt."""
 
-    def __init__(self) -> None:
-        super().__init__(0, Options(nodes=3, faults=CALM))
+    def __init__(self, nodes: int = 3, stop_grace_s: float = StackCluster.stop_grace_s) -> None:
+        super().__init__(0, Options(nodes=nodes, faults=CALM))
+        self.stop_grace_s = stop_grace_s
         self.attempts: list[Attempt] = []
         self.parts: list[str] = []
         """The parts of `crawls` that were done to their end."""

@@ -11,12 +11,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, GroupId, Millis, NodeId
 from raftoral.machines import management, owners, retention, runs
-from raftoral.machines.commands import Closed, Forget, OwnSlots, Publish, Retain, SetZone, TakeOver
+from raftoral.machines.commands import (
+    Closed,
+    Forget,
+    Many,
+    OwnSlots,
+    Publish,
+    Retain,
+    SetZone,
+    TakeOver,
+)
 from raftoral.runtime.base.steps import Steps
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.members import Members, moved_away
@@ -87,6 +97,7 @@ class Manager:
         self._leaving_since: dict[NodeId, float] = {}
         self._overdue: set[NodeId] = set()
         """The nodes that leave the cluster and whose grace is over."""
+        self._to_republish: set[GroupId] = set()
         self._may_plan = False
         """Whether every node can read that a loss is planned."""
         self._closed_since: dict[GroupId, float] = {}
@@ -105,6 +116,11 @@ class Manager:
         if signs != self._signs or self._ticks % LOOK_EVERY_TICKS == 0:
             self._look()
             self._signs = signs if self._members.at_rest else None
+
+    def republish(self) -> None:
+        """Have the groups offer this node their parked runs again, and forget which code it lacked."""
+        self._to_republish = {*self._host.groups}
+        self._signs = None
 
     def _see(self) -> object:
         """Return what the next steps depend on, except time and members that are on their way."""
@@ -214,6 +230,8 @@ class Manager:
         elif known.get(self._node) != (self.incarnation, True) and self._node in able:
             command = Publish(self._node, self.incarnation, self.stopped if self._may_plan else "")
             self._steps.propose(group, "publish", command.encode())
+        elif group in self._to_republish and self._node in able:
+            self._steps.once(group, "publish", partial(self._republish, group))
         if not self._host.groups[group].raw.is_leader:
             return
         if formed is not None and reader.get(runs.SLOT_MAP) is None:
@@ -222,6 +240,13 @@ class Manager:
         self._take_over(group, known, able, leaving)
         if self._ticks % FORGET_EVERY_TICKS == 0 and retention.waits(reader):
             self._forget(group)
+
+    async def _republish(self, group: GroupId) -> None:
+        """Go down and up in one entry. A new incarnation would count the running attempts as lost."""
+        due = self._to_republish
+        both = [TakeOver(self._node, [], 0), Publish(self._node, self.incarnation)]
+        await self._host.propose(group, Many([each.encode() for each in both]).encode(), 2.0)
+        due.discard(group)
 
     def _mark_as_down(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
         """Have a group give this node no runs, which stops; alone it keeps them for its next start."""

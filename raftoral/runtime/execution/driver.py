@@ -444,7 +444,9 @@ class Driver:
         reason = _storable(why)
         self._port.submit(Park(core.run.id, core.run.epoch, reason).encode(), tell)
 
-    def hand_over(self, live: Live, to: NodeId, reason: str, *, lacks: bool = False) -> None:
+    def hand_over(
+        self, live: Live, to: NodeId, reason: str, *, lacks: bool = False, planned: bool = False
+    ) -> None:
         """Propose that a run has another owner: ``to``, or any member that can go on with it."""
         core = live.core
         core.leaving = True
@@ -458,7 +460,10 @@ class Driver:
                 core.leaving = False
                 self._soon(live, "")
 
-        self._port.submit(HandOver(core.run.id, epoch, why, to, lacks, cut).encode(), tell)
+        command = HandOver(core.run.id, epoch, why, to, lacks, cut, cut and planned)
+        if command.planned and self._port.refusal(command.encode()):
+            command = replace(command, planned=False)
+        self._port.submit(command.encode(), tell)
 
     def migrate(self, live: Live, definition: Definition, index: Index) -> Future[None]:
         """Propose that a run goes on with another version; done once it does, or failed."""

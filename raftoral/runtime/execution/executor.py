@@ -155,7 +155,7 @@ class Executor:
         self._heartbeats_at = 0.0
         self._behind: set[RunId] = set()
         self._cut: dict[RunId, Epoch] = {}
-        """Runs whose attempts a snapshot has ended, with their epochs then."""
+        """Runs whose attempts ended because they had to be rebuilt, with their epochs then."""
         self._young: dict[RunId, float] = {}
         """Runs of others that began just now, and when: most of them end before they are needed here."""
         self._slow: Counter[RunId] = Counter()
@@ -188,14 +188,17 @@ class Executor:
         self._agenda.add_backlog(self.asleep)
         self._work()
 
-    def replaced(self) -> None:
-        """Begin again after a snapshot came in. Attempts continue where the epoch of their run is unchanged."""
+    def replaced(self, amended: str = "") -> None:
+        """Begin again after a snapshot, or a change of the application.
+
+        Attempts continue where the epoch of their run is unchanged, except those of the workflow ``amended``.
+        """
         kept: list[tuple[Live, Run, list[bytes]]] = []
         for live in [*self.live.values()]:
             known = live.core.run
             if known.owner != self._node or live.core.idle():
                 continue
-            if (missed := self._missed(live)) is None:
+            if known.name == amended or (missed := self._missed(live)) is None:
                 self._cut[live.id] = known.epoch
             else:
                 kept.append((self.live.pop(live.id), *missed))
@@ -704,7 +707,7 @@ class Executor:
             # Only a new epoch gives the next attempt a number of its own.
             live.cut = True
             if not live.core.leaving:
-                self._driver.hand_over(live, self._node, "a snapshot has ended its attempts")
+                self._driver.hand_over(live, self._node, "it had to be rebuilt", planned=True)
         elif (
             self._published and not self._chooses_version(live) and not self._takes_correction(live)
         ):
@@ -912,7 +915,7 @@ class Executor:
             return
         own = [live for live in self.live.values() if live.core.run.owner == self._node]
         for live in [live for live in own if live.core.idle()][:LEAVES_PER_TICK]:
-            self._driver.hand_over(live, home_of(live.id, up), "its node leaves")
+            self._driver.hand_over(live, home_of(live.id, up), "its node leaves", planned=True)
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
             command = TakeOver(self._node, up, ASLEEP_PER_TICK, planned=True)
             if self._port.refusal(command.encode()):

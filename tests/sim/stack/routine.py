@@ -86,6 +86,7 @@ class RoutineCluster(MovingCluster):
         @activity("routine.work")
         async def work(seconds: int) -> None:
             run_id, process = current_attempt().run_id, asyncio.get_running_loop()
+            self.journal.attempted()
             if self._attempts[run_id]:
                 self._check_lost(run_id, self._attempts[run_id][-1])
                 self._check_counted(RunId(run_id), process)
