@@ -6,13 +6,13 @@ which are not validated again.
 
 from __future__ import annotations
 
-import inspect
 import types
 import typing
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
+from raftoral.convert.annotations import written
 from raftoral.convert.classes import custom_of
 from raftoral.convert.hints import hints_of
 from raftoral.convert.json import relaxed
@@ -64,7 +64,7 @@ def behind(kind: Any) -> Any:
 
 def required_keys(kind: Any) -> set[str]:
     """Return the keys that a `TypedDict` needs; the class itself does not know if its annotations are texts."""
-    texts = {name: str(each) for name, each in inspect.get_annotations(kind).items()}
+    texts = {name: str(each) for name, each in written(kind).items()}
     return {name for name in kind.__required_keys__ if "NotRequired[" not in texts.get(name, "")}
 
 
