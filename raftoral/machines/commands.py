@@ -62,6 +62,7 @@ class StartRun(Command):
     ``retention`` says how long history and result are kept after the end, ``id_retention`` how long
     the id stays taken, which is never shorter. With a ``queue`` the run waits there, as ``key`` and with
     ``priority``, before it begins. ``rules`` are those that the run follows (`raftoral.replay.rules`).
+    ``restored``: a lost cluster may have started this run already (`raftoral.machines.restored`).
 
     A copy joins the run that the first command began: for a user's request the policy does not
     matter then, for a child's start the version does not matter.
@@ -85,6 +86,7 @@ class StartRun(Command):
     key: str = ""
     priority: int = 0
     rules: int = 0
+    restored: bool = False
 
 
 @command
@@ -151,12 +153,16 @@ class SkipStep(Command):
 
 @command
 class Pause(Command):
-    """Let a run's owner begin nothing more. A ``request`` does so once."""
+    """Let a run's owner begin nothing more. A ``request`` does so once.
+
+    ``separate`` keeps the pause apart from the run's wait in a queue (`raftoral.machines.queued`).
+    """
 
     tag = "pause"
     run_id: RunId
     reason: str
     request: str = ""
+    separate: bool = False
 
 
 @command
@@ -466,6 +472,15 @@ class AskPermits(Command):
     since: list[int] = field(default_factory=list)
     ended: list[str] = field(default_factory=list)
     run_id: str = ""
+
+
+@command
+class Grant(Command):
+    """A queue gives a run the permit that ``session`` asked for. It lifts no pause; a copy changes nothing."""
+
+    tag = "grant"
+    run_id: RunId
+    session: str
 
 
 @command
@@ -785,6 +800,16 @@ class UseCodec(Command):
 
 
 @command
+class ReportKeys(Command):
+    """The ``ids`` in the key file of a node, in its order; see `raftoral.machines.keys`. It sets a state."""
+
+    tag = "keys"
+    node: NodeId
+    source: str
+    ids: list[bytes]
+
+
+@command
 class Legacy(Command):
     """An entry that was in the log when its node was migrated (`raftoral.machines.legacy`). Never proposed."""
 
@@ -811,7 +836,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, CountRuns,
     KeepOwners, By, Legacy, Retain,
-    UseCodec,
+    Grant, ReportKeys, UseCodec,
 )  # fmt: skip
 
 decode: Final = Decoder(ALL).decode

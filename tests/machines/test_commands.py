@@ -84,6 +84,8 @@ EVERY: list[Command] = [
     commands.AddToken("ab" * 32, "ci", ["read"], 1_000),
     commands.Revoke("ab" * 6, False),
     commands.UseCodec(b"mark"),
+    commands.Grant(RunId("r-1"), "R1"),
+    commands.ReportKeys(NodeId(1), "file", [b"abcd"]),
 ]
 
 
