@@ -63,6 +63,10 @@ NEEDS: Final = {
     "handover.planned": 3,
     "publish.stopped": 3,
     "remove.grace": 3,
+    "deployall.percent": 3,
+    "deployall.limit": 3,
+    "standing.limit": 3,
+    "rollback": 3,
     # These two begin a format, so they are only written where every node can read it.
     "form.format": OLDEST,
     "format": OLDEST,

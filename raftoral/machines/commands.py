@@ -723,6 +723,8 @@ class DeployAll(Command):
     by: str
     note: str = ""
     checks: list[str] = field(default_factory=list)
+    percent: int = 100
+    limit: list[int] = field(default_factory=list)
 
 
 @command
@@ -736,6 +738,19 @@ class SetStanding(Command):
     by: str
     note: str = ""
     percent: int = 100
+    limit: list[int] = field(default_factory=list)
+
+
+@command
+class RollBack(Command):
+    """Retire a canary that is beyond its failure limit; see `raftoral.registry.catalog.roll_back`."""
+
+    tag = "rollback"
+    name: str
+    version: int
+    since: int
+    bad: int
+    total: int
 
 
 @command
@@ -834,7 +849,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
-    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, AddToken, Revoke, CountRuns,
+    MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, RollBack, AddToken, Revoke, CountRuns,
     KeepOwners, By, Legacy, Retain,
     Grant, ReportKeys, UseCodec,
 )  # fmt: skip

@@ -32,6 +32,7 @@ from raftoral.ids import MANAGEMENT, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import access, commands
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
+from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
 
 if TYPE_CHECKING:
@@ -351,6 +352,9 @@ class Management:
                     return _deploy_all(txn, index, now, deploy)
                 case commands.SetStanding() as new:
                     return _stand(txn, now, new)
+                case commands.RollBack(name, version, since, bad, total):
+                    seen = Outcomes(bad, total)
+                    return ["ok", catalog.roll_back(txn, name, version, since, seen, now)], ()
                 case commands.Enact(name, version):
                     catalog.enact(txn, name, version, now)
                     return ["ok"], ()
@@ -690,7 +694,9 @@ def _deploy_all(
 ) -> tuple[Result, Sequence[Event]]:
     if command.checked_against and len(command.definitions) != len(command.checked_against):
         raise UsageError("either all definitions were checked against what is deployed, or none")
-    by_whom = catalog.Standing(at=now, by=command.by, note=command.note)
+    by_whom = catalog.Standing(
+        at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
+    )
     added, refusal = catalog.add_all(
         txn,
         [*map(_definition, command.definitions)],
@@ -709,6 +715,8 @@ def _stand(
     if command.state not in catalog.STATES:
         raise UsageError(f"a version is {', '.join(catalog.STATES)}, not {command.state!r:.20}")
     state = cast("catalog.State", command.state)
-    new = catalog.Standing(state, now, command.by, command.note, command.percent)
+    new = catalog.Standing(
+        state, now, command.by, command.note, command.percent, limit=command.limit or ()
+    )
     refusal = catalog.stand(txn, command.name, command.version, new)
     return (["refused", "definition_refused", refusal] if refusal else ["ok"]), ()

@@ -18,6 +18,7 @@ from zlib import crc32
 
 from raftoral.codec import pack_record, trimmed, unpack_record
 from raftoral.errors import CorruptionError, UsageError
+from raftoral.registry.canary import Limit, Outcomes, Rollback
 from raftoral.registry.definition import (
     KINDS,
     SOURCE_BYTES_MAX,
@@ -53,7 +54,8 @@ class Standing(NamedTuple):
 
     ``percent`` of the new runs take it while it is active; the others take the active version before it.
     ``meaning_hash`` is kept of a removed version, so that nothing else gets its number. ``check`` is what
-    came of replaying runs on it before it was deployed.
+    came of replaying runs on it before it was deployed. ``limit`` and ``rollback`` are empty, or the fields of
+    those types of `raftoral.registry.canary`.
     """
 
     state: State = ACTIVE
@@ -63,6 +65,8 @@ class Standing(NamedTuple):
     percent: int = 100
     meaning_hash: str = ""
     check: str = ""
+    limit: Sequence[int] = ()
+    rollback: Sequence[int] = ()
 
 
 def _key(name: str, version: int, kind: bytes = b"d") -> bytes:
@@ -89,7 +93,7 @@ def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Defi
 
 def standing(reader: Reader, name: str, version: int) -> Standing:
     """Return how a version stands. What was deployed by an older release is active."""
-    data = reader.get(_key(name, version, b"s"))
+    data = reader.get(_key(name, version, b"s")) if 0 <= version < 2**32 else None
     return Standing(*unpack_record(data)) if data is not None else Standing()
 
 
@@ -106,6 +110,79 @@ def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | No
             if crc32(run_id.encode()) % 100 < now.percent:
                 break
     return None if found is None else Definition.decode(found)
+
+
+def shares(reader: Reader, name: str) -> dict[int, int]:
+    """Return what percentage of the new runs `for_new_runs` gives each active version, the newest first."""
+    found, taken = {}, 0
+    for version, _ in _versions(reader, name):
+        if (now := standing(reader, name, version)).state == ACTIVE:
+            found[version] = max(now.percent - taken, 0)
+            taken += found[version]
+    if found:
+        found[min(found)] += 100 - taken
+    return found
+
+
+def canary_of(reader: Reader, name: str) -> int | None:
+    """Return the newest version that is active or was rolled back, or None."""
+    for version, _ in _versions(reader, name):
+        if (now := standing(reader, name, version)).state == ACTIVE or now.rollback:
+            return version
+    return None
+
+
+def baseline(reader: Reader, name: str, version: int) -> int:
+    """Return the older version to compare one with: that with the largest share, else the newest; or 0."""
+    taken = shares(reader, name)
+    older = [each for each, _ in _versions(reader, name) if each < version]
+    return max(older, key=lambda each: (taken.get(each, -1), each), default=0)
+
+
+def limited(reader: Reader) -> list[tuple[str, int]]:
+    """Return name and number of the active versions that have a failure limit."""
+    return [
+        (key[2:-5].decode(), int.from_bytes(key[-4:], "big"))
+        for key, data in reader.scan(b"s/")
+        if (now := Standing(*unpack_record(data))).state == ACTIVE and now.limit
+    ]
+
+
+def rolled_back(reader: Reader) -> Iterator[Definition]:
+    """Yield each version that the cluster rolled back, unless a newer one was deployed since."""
+    for key, data in reader.scan(b"s/"):
+        name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
+        if Standing(*unpack_record(data)).rollback and version == _newest(reader, name):
+            yield from filter(None, [find(reader, name, version)])
+
+
+def roll_back(
+    txn: Transaction, name: str, version: int, since: int, seen: Outcomes, at: int
+) -> bool:
+    """Retire a canary if its share is still the one set at ``since``, and an older version is active."""
+    now = standing(txn, name, version)
+    if (now.state, now.at) != (ACTIVE, since) or not now.limit:
+        return False
+    if not _has_older(txn, name, version):
+        return False
+    rollback = [*Rollback(since, *seen)]
+    _put_standing(txn, name, version, Standing(RETIRING, at, limit=now.limit, rollback=rollback))
+    return True
+
+
+def _has_older(reader: Reader, name: str, version: int) -> bool:
+    return any(each < version for each in shares(reader, name))
+
+
+def _bad_share(new: Standing) -> str:
+    """Return why a version cannot have this share and limit; empty if it can."""
+    if not 0 <= new.percent <= 100:
+        return f"a share is 0 to 100 percent, not {new.percent}"
+    if new.limit and not (len(new.limit) == 2 and Limit(*new.limit).is_valid):
+        return "a failure limit is below 100 percent, and applies from at least one run"
+    if new.limit and new.percent == 100:
+        return "a failure limit needs a share below 100 percent, to compare with the version before"
+    return ""
 
 
 def _versions(reader: Reader, name: str) -> Iterator[tuple[int, bytes]]:
@@ -195,8 +272,17 @@ def add_all(
     ``checked_against`` has for each the meaning of the version that new runs took when it was compared with
     the runs, empty for none: if another one was deployed meanwhile, this has to be checked again. It is
     empty if nothing was compared. Python versions begin as drafts, since no node may have their code yet.
+    The share and limit of ``begins`` go to those that have an older active version to take the other runs.
     """
     missing = [each for each in new if find(txn, each.name, each.version) is None]
+    if refusal := _bad_share(begins):
+        return [], refusal
+    shared = [each for each in missing if begins.percent < 100 and shares(txn, each.name)]
+    if missing and begins.percent < 100 and not shared:
+        return [], (
+            f"{missing[0]} cannot take a share of the new runs, since no older version is active to take "
+            "the others; deploy it without a share"
+        )
     for at, each in enumerate(new):
         refusal = _refusal(txn, each)
         if refusal:
@@ -217,7 +303,8 @@ def add_all(
     found = dict(zip(new, checks, strict=False))
     for each in missing:
         state = DRAFT if each.kind == "python" else begins.state
-        add(txn, each, begins._replace(state=state, check=found.get(each, "")[:CHECK_LENGTH_MAX]))
+        first = begins if each in shared else begins._replace(percent=100, limit=())
+        add(txn, each, first._replace(state=state, check=found.get(each, "")[:CHECK_LENGTH_MAX]))
     return missing, ""
 
 
@@ -233,7 +320,8 @@ def _put_standing(txn: Transaction, name: str, version: int, now: Standing) -> N
 def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
     """Activate, retire or remove a version; return why that is refused (empty if it is done).
 
-    To activate one for all runs retires the newer ones, or they would go on to take them.
+    To activate one for all runs retires the newer ones, or they would go on to take them. A version keeps its
+    failure limit until it gets another one, or all runs.
     """
     definition = find(txn, name, version)
     old = standing(txn, name, version)
@@ -246,6 +334,10 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
     if new.state == ACTIVE:
         if not 1 <= new.percent <= 100:
             return f"a share is 1 to 100 percent, not {new.percent}"
+        if refusal := _bad_share(new):
+            return refusal
+        if new.percent < 100:
+            new = new._replace(limit=new.limit or old.limit)
         others = [
             each
             for each, _ in _versions(txn, name)
@@ -259,6 +351,8 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
         for each in others:
             if each > version:
                 _put_standing(txn, name, each, new._replace(state=RETIRING))
+    elif new.limit:
+        return "only an active version has a failure limit"
     elif new.state == REMOVED:
         if old.state == ACTIVE:
             return f"{definition} takes new runs; retire it first"

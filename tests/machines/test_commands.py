@@ -76,6 +76,7 @@ EVERY: list[Command] = [
     commands.DeployAll([b"new"], ["ab"], "ann", "for the sale"),
     commands.SetStanding("order", 2, "active", "ann", "slowly", 10),
     commands.Enact("order", 2),
+    commands.RollBack("order", 2, 1_000, 3, 20),
     commands.CountRuns(2),
     commands.KeepOwners(),
     commands.Legacy(b"command"),
