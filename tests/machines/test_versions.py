@@ -160,7 +160,7 @@ def test_what_is_deployed_without_its_code_is_a_draft() -> None:
     assert catalog.for_new_runs(zero.state, "q") is None
     assert zero.apply(commands.SetStanding("q", 1, "draft", "ann"))[0] == "refused"
     zero.apply(commands.DeployVersion(first))
-    assert catalog.standing(zero.state, "q", 1) == ("active", 1, "ann", "", 100, "", "")
+    assert catalog.standing(zero.state, "q", 1) == catalog.Standing("active", 1, "ann")
 
 
 def test_the_versions_that_new_runs_take_are_found() -> None:
