@@ -63,7 +63,7 @@ def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[
             yield from page
             if len(page) < PAGE:
                 break
-            after = page[-1].id
+            after = page.after
 
 
 def live_histories(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from pathlib import Path  # noqa: TC003 - typer reads the annotations
@@ -194,7 +195,8 @@ def list_(
         int, typer.Option("--limit", min=1, max=1000, help="The largest number of runs to list.")
     ] = 100,
     after: Annotated[
-        str | None, typer.Option("--after", help="Only runs that started before this run.")
+        str | None,
+        typer.Option("--after", help="The cursor that the last page printed, or the id of a run."),
     ] = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -234,7 +236,7 @@ def list_(
         ],
     )
     if len(views) == limit:
-        print(f"more: raftoral list --after {views[-1].id}", file=sys.stderr)
+        print(f"more: raftoral list --after {shlex.quote(views.after or '')}", file=sys.stderr)
 
 
 def show(

@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import uuid4
 
 from raftoral.convert import result_as, result_type
-from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition
+from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition, UnknownRun
 from raftoral.registry.interceptors import Interceptor, Sending, incoming, nested
 from raftoral.registry.python import as_input
 from raftoral.replay.effects import Queue, Workflow
 from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
 from raftoral.runtime.operations.arguments import arguments_of, checked, instance_of, seconds
+from raftoral.runtime.pages import Cursors, Page, place_of
 from raftoral.runtime.runs import Run
 from raftoral.security.tokens import digest_of, new_token
 
@@ -111,6 +112,10 @@ class RunCalls(Performing):
                     f'start_run(workflow, {{"{name}": ...}})',
                     stacklevel=3,
                 )
+
+    @cached_property
+    def _cursors(self) -> Cursors:
+        return Cursors()
 
     @cached_property
     def _known_parameters(self) -> dict[tuple[str, int | None], tuple[float, Sequence[str]]]:
@@ -213,7 +218,8 @@ class RunCalls(Performing):
         one run under every policy.
 
         With a ``queue`` the run waits there until the limits let it begin, and counts until it has ended;
-        `resume` lets it begin at once. ``key`` and ``priority`` are those of `Compute.queue`.
+        `resume` lets it begin at once. ``key`` and ``priority`` are those of `Compute.queue`. A `Queue` that the
+        node's registry lacks is declared with its limits. In a queue that has no limits yet, the run waits for them.
 
         Raises `DefinitionRefused` for a new run if the version is deployed with other code than
         ``workflow`` has. A run that exists is joined anyway.
@@ -353,7 +359,8 @@ class RunCalls(Performing):
         Steps that were compensated are done again; the results of other completed steps stay. If a
         compensation failed, the run continues with that, and then ends with its first error. Failed child
         runs are retried too. A step that is attempted again keeps its idempotency key, unless you ask for
-        ``new_keys``. `UsageError` if the run would end the same way again; the message says what to do.
+        ``new_keys``. All failures that the run did not recover from are retried at once, and the deadlines and
+        timeouts of open steps start again. `UsageError` if the run would end the same way again; the message says what to do.
 
         Returns the new generation of the run. ``generation`` is the one that ended: with it you can
         repeat the call, and the run is retried once.
@@ -470,17 +477,27 @@ class RunCalls(Performing):
         started_before: datetime | None = None,
         attributes: Mapping[str, Any] | None = None,
         where: str = "",
-    ) -> list[RunView]:
-        """Return runs, newest first. For the next page, give the last id as ``after``.
+    ) -> Page:
+        """Return runs, newest first. For the next page, pass this page's ``after``, or the id of its last run.
 
         Arguments that are None do not filter. ``started_after`` is inclusive. ``attributes`` maps
         cells to their required values; the workflow must name these cells in ``search``. ``where`` is a
         filter such as ``error == "Timeout" or (age > 2h and cells.total >= 100EUR)``; `InvalidInput` for a bad one.
         """
         period = started_after, started_before
-        return await self._perform(
-            ops.runs.List(status, name, version, *period, attributes, limit, after, where)
-        )
+        op = ops.runs.List(status, name, version, *period, attributes, limit, after, where)
+        filters = repr((status, name, version, period, attributes, where))
+        if op.after is not None:
+            op = op.replace(after=self._cursors.find(filters, op.after))
+        try:
+            page = Page(await self._perform(op))
+        except UnknownRun:
+            if (place := place_of(op.after or "")) is None:
+                raise
+            # Nodes before 0.4 take a cursor for the id of a child.
+            page = Page(await self._perform(op.replace(after=place.run_id)))
+        self._cursors.note(filters, page)
+        return page
 
 
 class ScheduleCalls(Performing):
@@ -503,7 +520,7 @@ class ScheduleCalls(Performing):
         """Create or replace the schedule ``id``, which starts runs of a workflow.
 
         ``when`` is a cron expression such as ``"0 9 * * MON-FRI"`` in the time zone ``zone``, or an
-        interval such as ``"every 15m"``. Each run has an id such as ``id@2026-11-25T09:00:00Z``.
+        interval such as ``"every 15m"``, which ignores the zone and warns of one. Each run has an id such as ``id@2026-11-25T09:00:00Z``.
         ``overlap`` says what to do at a time when the last run has not ended: leave the new one out
         (``skip``), start it after the last one (``buffer_one``; one can wait), beside it (``allow``), or
         once the last one was stopped (``cancel_other``, ``terminate_other``).
@@ -513,11 +530,14 @@ class ScheduleCalls(Performing):
         a version each run uses the newest one.
         """
         name, version = _target(workflow, version)
-        return await self._perform(
+        view = await self._perform(
             ops.schedules.PutSchedule(
                 id, name, when, arguments_of(input), version, zone, overlap, start, end, catch_up
             )
         )
+        if view.warning:
+            warnings.warn(f"schedule {id}: {view.warning}", stacklevel=2)
+        return view
 
     async def schedule(self, id: str) -> ScheduleView:
         """Return the state of a schedule; `UnknownSchedule` if there is none."""
@@ -547,14 +567,16 @@ class ScheduleCalls(Performing):
     async def trigger_schedule(self, id: str, *, at: datetime | None = None) -> str:
         """Start a run of a schedule now, even if another one is running; return its id.
 
-        You can repeat the call with the same ``at``: it starts one run.
+        You can repeat the call with the same ``at``: it starts one run. `UsageError` if ``at`` is a time of the
+        schedule that has not come yet.
         """
         return await self._perform(ops.schedules.TriggerSchedule(id, at))
 
     async def backfill_schedule(self, id: str, start: datetime, end: datetime) -> list[str]:
         """Start the runs that a schedule has from ``start`` to ``end``, both included.
 
-        At most 1,000, even if others are running. Returns all ids; existing runs do not start again.
+        At most 1,000, even if others are running. Returns all ids; existing runs do not start again. Times
+        that have not come yet are left to the schedule; `UsageError` if ``start`` is in the future.
         """
         return await self._perform(ops.schedules.BackfillSchedule(id, start, end))
 
@@ -782,6 +804,7 @@ def _start(
         priority=priority,
         single=given is input and not isinstance(input, Mapping | list | tuple),
         code=workflow if isinstance(workflow, Workflow) else None,
+        queue_limits=str(queue.limits) if isinstance(queue, Queue) else "",
     )
 
 

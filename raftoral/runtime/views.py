@@ -286,7 +286,8 @@ class ScheduleView:
     ``current`` is the run that the next one has to wait for, ``waiting_at`` the time of the one that
     does. ``fired`` counts the runs that it began, ``left_out`` the times that have none, ``missed``
     those that came while the group had no leader, and whose runs have yet to begin. The list of all schedules
-    has the seven ``recent`` runs of each, the newest last.
+    has the seven ``recent`` runs of each, the newest last. ``warning`` says how its times differ from what
+    ``when`` and ``zone`` suggest, if they do.
     """
 
     id: Public[str]
@@ -302,11 +303,13 @@ class ScheduleView:
     left_out: Public[int] = 0
     missed: Public[int] = 0
     recent: Public[list[RecentView]] = field(default_factory=list, compare=False)
+    warning: Public[str] = ""
 
     def plain(self) -> dict[str, Any]:
         """Return the fields as maps."""
         plain = {each.name: getattr(self, each.name) for each in fields(self)}
         del plain["recent"]  # They are in other groups.
+        del plain["warning"]  # It follows from the spec.
         return {**plain, "spec": self.spec.plain()}
 
 
@@ -465,6 +468,7 @@ class GroupView:
     ``difference`` says which members have another state than the others; empty if none is known.
     From afar, what only members know is 0 if none of them answers. ``behind`` is how many committed entries
     each of the members and then of the learners lacks, as the leader knows it; empty if it does not answer.
+    ``undeclared_queues`` are its queues in which work waits because they have no limits yet.
     """
 
     id: Public[int]
@@ -480,6 +484,7 @@ class GroupView:
     parked_runs: Public[int] = 0
     difference: Public[str] = ""
     behind: Public[list[int]] = field(default_factory=list)
+    undeclared_queues: Public[list[str]] = field(default_factory=list)
 
 
 Severity: TypeAlias = Literal["error", "warning", "note"]

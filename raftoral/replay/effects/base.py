@@ -24,6 +24,7 @@ Span: TypeAlias = timedelta | str
 """A duration: a `timedelta`, or a text such as ``"250ms"`` or ``"1h30m"``."""
 
 KEY_LENGTH_MAX: Final = 200
+IDEMPOTENCY_KEY_LENGTH_MAX: Final = 1_000
 
 
 def as_span(value: Span) -> timedelta:
@@ -58,11 +59,22 @@ def declared(kind: Any) -> Any:
     return (typing.Union if outer is types.UnionType else outer)[real]
 
 
-def check_key(key: str) -> str:
+def check_key(key: str, what: str = "a step") -> str:
     """Return ``key`` if `is_key` allows it; else raise `UsageError`."""
     if not is_key(key):
         raise UsageError(
-            f"{key!r:.60} cannot name a step: use 1 to {KEY_LENGTH_MAX} printable characters, no '/'"
+            f"{key!r:.60} cannot name {what}: use 1 to {KEY_LENGTH_MAX} printable characters, no '/'"
+        )
+    return key
+
+
+def check_idempotency_key(key: str) -> str:
+    """Return ``key`` if an activity can pass it on to another system; else raise `UsageError`."""
+    if not (
+        isinstance(key, str) and 0 < len(key) <= IDEMPOTENCY_KEY_LENGTH_MAX and key.isprintable()
+    ):
+        raise UsageError(
+            f"an idempotency key is a text of 1 to {IDEMPOTENCY_KEY_LENGTH_MAX:,} printable characters"
         )
     return key
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import timedelta
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
-from raftoral.replay.effects.base import Span, as_span, check_key, positive
+from raftoral.replay.effects.base import KEY_LENGTH_MAX, Span, as_span, check_key, positive
 from raftoral.values import millis_of
 
 NO_LIMIT: Final = 2**31
@@ -29,6 +30,20 @@ class Limits(NamedTuple):
     rate: int = NO_LIMIT
     per: Millis = Millis(1_000)
     per_key: int = NO_LIMIT
+
+    def __str__(self) -> str:
+        return ",".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> Limits:
+        """Return the limits that `str` has written; `UsageError` for another text."""
+        try:
+            concurrency, rate, per, per_key = map(int, text.split(","))
+        except ValueError:
+            raise UsageError(f"{text!r:.60} are not the four limits of a queue") from None
+        limits = cls(concurrency, rate, Millis(per), per_key)
+        limits.check()
+        return limits
 
     def check(self) -> None:
         """Raise `UsageError` for limits that cannot be kept."""
@@ -64,7 +79,7 @@ class Queue:
     per_key: int | None = None
 
     def __post_init__(self) -> None:
-        check_key(self.name)
+        check_key(self.name, "a queue")
         object.__setattr__(self, "per", positive(self.per, "the time of a rate"))
         self.limits.check()
 
@@ -88,6 +103,13 @@ class Place(NamedTuple):
     declared: Queue | None = None
 
 
+def queue_key(key: str) -> str:
+    """Return what a queue counts by for any text: the text, or the digest of a long or unprintable one."""
+    if len(key) <= KEY_LENGTH_MAX and key.isprintable():
+        return key
+    return f"sha256:{sha256(key.encode(errors='surrogatepass')).hexdigest()}"
+
+
 def place_in(queue: Queue | str, key: object = "", priority: int = PRIORITY) -> Place:
     """Return a place in a queue; `UsageError` for a key or a priority that there is not."""
     if isinstance(key, bool) or not isinstance(key, str | int):
@@ -96,7 +118,7 @@ def place_in(queue: Queue | str, key: object = "", priority: int = PRIORITY) -> 
         raise UsageError(
             f"a priority is from 1, which goes first, to {PRIORITY_LAST}, not {priority!r:.60}"
         )
-    key = check_key(str(key)) if key != "" else ""
+    key = queue_key(str(key))
     if isinstance(queue, Queue):
         return Place(queue.name, key, priority, queue)
-    return Place(check_key(queue), key, priority)
+    return Place(check_key(queue, "a queue"), key, priority)

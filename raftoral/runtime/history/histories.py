@@ -69,12 +69,13 @@ class Histories:
 
         ``generation`` None is the newest; `ResultExpired` if that one was removed after its time.
         """
-        view = await self._stored(run_id, local=local, generation=generation)
+        view = await self.stored(run_id, local=local, generation=generation)
         if not is_encrypted(view.events):
             return view
         return with_events(view, await self._routing.encryption.shown(view.events), view.events)
 
-    async def _stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
+    async def stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
+        """Return `history` without decrypting it."""
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
         if not self._routing.is_here(group):
@@ -103,7 +104,7 @@ class Histories:
                 code.meaning_hash,
                 self._routing.node,
                 events,
-                [*runs.times(state, chosen, generation=started.generation)],
+                [*runs.times(state, chosen, generation=generation)],
                 sha256(b"".join(events)).hexdigest(),
             )
         )
@@ -118,7 +119,9 @@ class Histories:
     async def _history_elsewhere(
         self, group: GroupId, run_id: RunId, generation: int | None
     ) -> HistoryView:
-        """Fetch a history page by page."""
+        """Fetch a history page by page, all of one generation: the run may start another meanwhile."""
+        if generation is None:
+            generation = (await self._lookup.show(run_id)).generation
         events: list[bytes] = []
         times: list[int] = []
         while True:
@@ -130,14 +133,26 @@ class Histories:
             events += page
             times += some
             if len(events) >= total or not page:
+                if len(times) != len(events):  # A node before 0.4 has the wrong ones after a retry.
+                    times = await self._times(group, run_id, generation, len(events))
                 digest = sha256(b"".join(events)).hexdigest()
                 whole = HistoryView(**{**head, "events": events, "times": times, "sha256": digest})
                 return self._with_source(whole)
-            # The run may begin again before the next page comes.
-            generation = cast("RunStarted", decode(events[0])).generation
+
+    async def _times(self, group: GroupId, run_id: RunId, generation: int, count: int) -> list[int]:
+        times: list[int] = []
+        while len(times) < count:
+            steps = await self._steps(group, run_id, generation, len(times))
+            if steps.generation != generation or not steps.times:
+                raise UsageError(
+                    f"reading generation {generation} of the retried run {run_id} needs release 0.4 on "
+                    f"the nodes of group {group}"
+                )
+            times += steps.times
+        return times[:count]
 
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
-        view = await self._stored(run_id, local=False, generation=generation)
+        view = await self.stored(run_id, local=False, generation=generation)
         head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
         del head["stored"]  # Nodes of older releases do not know it.
         page = _cut(view.events[start:])

@@ -2,11 +2,11 @@
 
 from base64 import b64decode, b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from itertools import count
+from hashlib import sha256
 from typing import Annotated, Any, Self, get_args
 
-from raftoral.errors import Forbidden, InvalidInput
-from raftoral.replay.effects.queues import PRIORITY, PRIORITY_LAST
+from raftoral.errors import CorruptionError, Forbidden, InvalidInput
+from raftoral.replay.effects.queues import PRIORITY, PRIORITY_LAST, queue_key
 from raftoral.runtime import views
 from raftoral.runtime.operations import arguments, responses
 from raftoral.runtime.operations.arguments import (
@@ -31,14 +31,12 @@ from raftoral.runtime.operations.arguments import (
     whole,
 )
 from raftoral.runtime.operations.base import Operation, Perform, Stream
+from raftoral.runtime.pages import cursor_of
 from raftoral.runtime.views import HistoryView, RunView, Steps
 
 
 def _queue_key(value: object) -> str:
-    found = str(value) if type(value) is int else arguments.text(value)
-    if found and not arguments.key(found).isprintable():
-        raise arguments.expected("printable", value)
-    return found
+    return queue_key(str(value) if type(value) is int else arguments.text(value))
 
 
 def _dimensions(value: Any) -> list[str]:
@@ -76,6 +74,8 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
     # The caller's own workflow, which must be what is deployed; from another process `VERSION:MEANING_HASH`.
     code: Annotated[Any, Kind(lambda value: value), Wire("")] = None
     code_hash: Annotated[str, Wire("raftoral-code", header=True)] = ""
+    # The limits that the caller's `Queue` declares, as `Limits` writes them.
+    queue_limits: Annotated[str, Wire("raftoral-queue-limits", header=True)] = ""
 
     def with_ids(self, unique: Callable[[], str]) -> Self:
         op = super().with_ids(unique)
@@ -99,7 +99,7 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
 class List(Operation[list[RunView]], route="GET /v1/runs", scope="read", response=responses.Runs):
     """List runs, newest first.
 
-    after=ID returns the page that follows this run. attributes is a JSON object that maps the path of a
+    after is that of the previous response, or the id of the run that the page follows. attributes is a JSON object that maps the path of a
     searchable cell to its value. where is a filter such as `error == "Timeout" or age > 2h`.
     """
 
@@ -114,7 +114,7 @@ class List(Operation[list[RunView]], route="GET /v1/runs", scope="read", respons
     where: Filter = ""
 
     def response_of(self, result: list[RunView]) -> responses.Runs:
-        return responses.Runs(result, result[-1].id if len(result) == self.limit else None)
+        return responses.Runs(result, cursor_of(result[-1]) if len(result) == self.limit else None)
 
 
 class Count(
@@ -209,7 +209,7 @@ class History(
     exact = False  # It may have more items than a packed list can, and its events are exact in JSON too.
 
     def response_of(self, result: HistoryView) -> responses.History:
-        events = map(_event, count(), result.times, result.events)
+        events = _events(0, result.times, result.events)
         return responses.History(
             **{name: getattr(result, name) for name in _HEAD},
             ir=b64encode(result.ir).decode(),
@@ -218,10 +218,16 @@ class History(
         )
 
     def result_of(self, response: responses.History) -> HistoryView:
+        events = [*map(_stored, response.events)]
+        if sha256(b"".join(events)).hexdigest() != response.sha256:
+            raise CorruptionError(
+                f"the history of run {response.run_id} arrived incomplete or damaged. Nodes before 0.4 "
+                "truncate that of a retried run: upgrade them, or use `follow`"
+            )
         return HistoryView(
             **{name: getattr(response, name) for name in _HEAD},
             ir=b64decode(response.ir),
-            events=[*map(_stored, response.events)],
+            events=events,
             times=[each.at for each in response.events],
             stored=[*map(b64decode, response.stored)],
         )
@@ -230,7 +236,15 @@ class History(
 _HEAD = ("run_id", "name", "version", "meaning_hash", "node", "sha256", "kind", "source")
 
 
-def _event(position: int, at: int, data: bytes) -> tuple[int, int, str, dict[str, Any], str, str]:
+_Event = tuple[int, int, str, dict[str, Any], str, str]
+
+
+def _events(first: int, times: list[int], events: list[bytes]) -> list[_Event]:
+    pairs = enumerate(zip(times, events, strict=True), first)
+    return [_event(position, at, data) for position, (at, data) in pairs]
+
+
+def _event(position: int, at: int, data: bytes) -> _Event:
     # Late, because clients do without them.
     from raftoral.replay.history import decode
     from raftoral.replay.wording import describe
@@ -271,7 +285,7 @@ class Follow(
         return self.replace(generation=place[0], position=place[1])
 
     def events_of(self, item: Steps) -> Iterator[tuple[Any, str]]:
-        for event in map(_event, count(item.position), item.times, item.events):
+        for event in _events(item.position, item.times, item.events):
             yield responses.StreamedEvent(*event, item.generation), f"{item.generation}.{event[0]}"
 
     async def items_of(self, bodies: AsyncIterator[Any]) -> AsyncGenerator[Steps]:

@@ -11,7 +11,7 @@ import asyncio
 from dataclasses import replace
 from heapq import merge
 from itertools import chain, islice, repeat
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import pack, pack_message
 from raftoral.errors import InvalidInput, UsageError
@@ -21,6 +21,7 @@ from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.pages import Place, place_of
 from raftoral.runtime.views import RunView, plain_run, run_of
 
 if TYPE_CHECKING:
@@ -40,13 +41,6 @@ LIST_SLICE: Final = 10
 PAGE_BYTES_MAX: Final = 256 * 1024
 
 
-class Place(NamedTuple):
-    """Where a page of a list ends: when its last run started, and its id."""
-
-    started_at: Millis
-    run_id: RunId
-
-
 class Listing:
     """The lists of one node."""
 
@@ -60,8 +54,9 @@ class Listing:
         """Return up to ``limit`` runs of all groups, the one started last first."""
         if wanted.where:
             check_upgraded(self._routing, "a filter")
-        last = await self._lookup.show(after, local=True) if after is not None else None
-        behind = None if last is None else _place(last)
+        behind = None
+        if after is not None:
+            behind = place_of(after) or _place(await self._lookup.show(after, local=True))
 
         async def of_node(node: NodeId, groups: list[GroupId]) -> list[RunView]:
             if node == self._routing.node:
@@ -134,7 +129,7 @@ class Listing:
                 await self._lookup.replayed(group, read.id)
                 self._routing.check_here(groups)
             run = find(states[group], read.id)  # It may have changed since the merge read it.
-            if run is not None and wanted.fits(states[group], run):
+            if run and run.started_at == read.started_at and wanted.fits(states[group], run):
                 view = self._lookup.explained(self._lookup.view(group, run), run, wake=wake)
                 if run.encrypted:
                     view = await self._routing.encryption.view(
