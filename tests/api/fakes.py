@@ -318,6 +318,7 @@ class FakeNode(AnyType):
         """Return runs, newest first, which is the highest id here."""
         self._check()
         self.filters = filters
+        after = after and after.rpartition("/at/")[2]
         views = [
             v
             for key, v in sorted(self.runs.items(), reverse=True)
