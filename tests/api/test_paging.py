@@ -12,6 +12,7 @@ IDS = [f"lost {number}" for number in range(7)]
 
 @pytest.fixture(scope="module")
 def callers(tmp_path_factory):
+    """Yield the callers of a node with seven failed runs."""
     with paths(tmp_path_factory.mktemp("data")) as found:
         for id in IDS:
             fail(found["node"], id)
@@ -19,6 +20,7 @@ def callers(tmp_path_factory):
 
 
 def fail(caller, id):
+    """Start a run again, and wait until it has failed."""
     caller.start_run("text", {"sku": "lost"}, id=id, policy="retry_failed")
     assert caller.wait(id, 30).status == "failed"
 
@@ -26,6 +28,7 @@ def fail(caller, id):
 @pytest.mark.parametrize("path", ["node", "client"])
 @pytest.mark.parametrize("following", [lambda page: page.after, lambda page: page[-1].id])
 def test_runs_that_are_started_again_are_listed_once(callers, path, following):
+    """A run that moves to the top of the list does not take the walk with it."""
     caller, seen, after = callers[path], [], None
     while len(seen) < 20 and (page := caller.list("failed", limit=3, after=after)):
         for run in page:
@@ -36,6 +39,7 @@ def test_runs_that_are_started_again_are_listed_once(callers, path, following):
 
 
 def test_a_cursor_works_for_another_caller_and_without_its_run(callers):
+    """A cursor holds all that the next page needs; an id needs its run."""
     node = callers["node"]
     everything = [run.id for run in node.list()]
     first = node.list(limit=2)
