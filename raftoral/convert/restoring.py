@@ -158,7 +158,7 @@ def untyped(value: Any, mode: int = 0) -> Any:
         return value
     sort = value.tag[:1]
     if sort not in ("", BUILTIN):
-        if mode & ENTERING:
+        if mode & (ENTERING | STRICT):
             raise Unfit(_undeclared(value))
         if sort == RECORD and kind is TaggedMap:
             return _values(untyped, dict(without(value, HIDDEN)), mode)
