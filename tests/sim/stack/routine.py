@@ -71,7 +71,8 @@ class RoutineCluster(MovingCluster):
         """The processes on which the step of each run began."""
         self._stopped: set[object] = set()
         self._killed: set[object] = set()
-        self._removed: tuple[NodeId, float] | None = None
+        self._removed: tuple[object, float] | None = None
+        """The process whose node was removed, and when."""
         self.events.after(3.0, self._load)
         self.events.after(6.0, self._operate)
 
@@ -156,6 +157,8 @@ class RoutineCluster(MovingCluster):
         for pair in pairs:
             self.network.cut(*pair)
         seconds = self._stop(node, "stops unheard") + 0.5
+        # It is back before its port can refuse: the others would have to take that for a crash.
+        self.events.after(seconds - 0.3, node.start)
         self.events.after(seconds, self.network.mend, pairs)
         return seconds + 3.0
 
@@ -171,7 +174,8 @@ class RoutineCluster(MovingCluster):
     def _remove(self, node: SimNode) -> float:
         if self._removed is not None:
             return self._stop(node)
-        self._removed = node.id, self.events.now
+        assert node.process is not None
+        self._removed = node.process.loop, self.events.now
 
         async def ask(engine: Engine) -> object:
             return await engine.services.removal.ask(node.id, timedelta(seconds=GRACE_S))
@@ -188,10 +192,9 @@ class RoutineCluster(MovingCluster):
     def _check_lost(self, run_id: str, process: object, grace_s: float = 0.0) -> None:
         if process in self._stopped or process in self._killed:
             return
-        if self._removed is not None and self.events.now >= self._removed[1] + grace_s:
-            node = self.nodes.get(self._removed[0])
-            if node is None or (node.process is not None and node.process.loop is process):
-                return
+        removed, at = self._removed or (None, 0.0)
+        if process is removed and self.events.now >= at + grace_s:
+            return
         self.checkers.fail(NO_ATTEMPT_LOST, f"run {run_id}")
 
     def _check_counted(self, run_id: RunId, process: object) -> None:
