@@ -2,12 +2,13 @@
 
 All ids follow from the run's id and the step's path. So any node can write a span without a word from another one,
 and an activity's own spans find their parent before that is written. The spans of a run are written when it ends,
-from its committed history, so another member writes them if the owner is killed.
+from its committed history, so another member writes them if the owner is killed. These spans bypass the SDK's
+tracer, so its settings are applied here: ``OTEL_SDK_DISABLED``, the sampler and the span limits.
 """
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,8 +20,10 @@ from raftoral.replay.wording import describe_call
 
 try:
     from opentelemetry import propagate, trace
+    from opentelemetry.attributes import BoundedAttributes
+    from opentelemetry.context import Context
     from opentelemetry.sdk.resources import Resource
-    from opentelemetry.sdk.trace import Event, ReadableSpan, TracerProvider
+    from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits, TracerProvider
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 except ImportError:
     raise UsageError("tracing needs OpenTelemetry: pip install 'raftoral[otel]'") from None
@@ -47,15 +50,23 @@ class Tracing(Interceptor):
         provider = TracerProvider(resource=self._resource, shutdown_on_exit=False)
         provider.add_span_processor(processor)
         self._tracer = provider.get_tracer(_SCOPE.name)
+        self._disabled = isinstance(self._tracer, trace.NoOpTracer)
+        self._sampler, self._limits = provider.sampler, SpanLimits()
+
+    def _sampled(self, ids: trace.SpanContext) -> trace.SpanContext:
+        """Return ``ids`` with the sampler's decision. That depends on the trace id alone, so all nodes agree."""
+        if self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name).decision.is_sampled():
+            return ids
+        return trace.SpanContext(ids.trace_id, ids.span_id, is_remote=True)
 
     @contextmanager
     def send(self, message: Sending) -> Iterator[None]:
         """Link the caller's trace and that of the run, in both directions."""
         context = propagate.extract(message.headers) if message.headers else None
-        if not trace.get_current_span(context).get_span_context().is_valid:
+        if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
             return
-        name, run = f"{message.kind} {message.name}", context_of(message.run)
+        name, run = f"{message.kind} {message.name}", self._sampled(context_of(message.run))
         with self._tracer.start_as_current_span(
             name, context, trace.SpanKind.PRODUCER, links=[trace.Link(run)]
         ) as sent:
@@ -67,12 +78,16 @@ class Tracing(Interceptor):
 
     def activity(self, attempt: Attempting) -> AbstractContextManager[object]:
         """Make the attempt the parent of the spans that the activity writes."""
+        if self._disabled:
+            return nullcontext()
         own = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
-        return trace.use_span(trace.NonRecordingSpan(own))
+        return trace.use_span(trace.NonRecordingSpan(self._sampled(own)))
 
     def ended(self, history: HistoryView) -> None:
         """Write the spans of the run, its steps and their attempts."""
-        for span in _Spans(history, self._resource).all():
+        if self._disabled or not self._sampled(context_of(history.run_id)).trace_flags.sampled:
+            return
+        for span in _Spans(history, self._resource, self._limits).all():
             self._processor.on_end(span)
 
 
@@ -91,8 +106,8 @@ def context_of(
 class _Spans:
     """The spans of one history. They have names, times and errors, but no values."""
 
-    def __init__(self, history: HistoryView, resource: Resource) -> None:
-        self._history, self._resource = history, resource
+    def __init__(self, history: HistoryView, resource: Resource, limits: SpanLimits) -> None:
+        self._history, self._resource, self._limits = history, resource, limits
         self._events: list[tuple[int, Any]] = [
             *zip(history.times, map(h.decode, history.events), strict=True)
         ]
@@ -178,7 +193,7 @@ class _Spans:
         ended: int,
         failure: Any,
     ) -> ReadableSpan:
-        run = self._history
+        run, limits = self._history, self._limits
         facts: dict[str, str | int] = {
             "run": run.run_id, "workflow": run.name, "version": run.version, "step": step, "attempt": attempt,
         }  # fmt: skip
@@ -191,14 +206,22 @@ class _Spans:
                 "exception.message": error.message,
                 "exception.stacktrace": error.traceback or error.where,
             }
-            events.append(Event("exception", about, ended * _NANOS))
+            bounded = BoundedAttributes(
+                limits.max_event_attributes, about, max_value_len=limits.max_attribute_length
+            )
+            events.append(Event("exception", bounded, ended * _NANOS))
+        attributes = {f"raftoral.{key}": value for key, value in facts.items() if value}
         return ReadableSpan(
             name,
             self._id(step, attempt),
             parent,
             self._resource,
-            {f"raftoral.{key}": value for key, value in facts.items() if value},
-            events,
+            BoundedAttributes(
+                limits.max_span_attributes,
+                attributes,
+                max_value_len=limits.max_span_attribute_length,
+            ),
+            events[: limits.max_events],
             status=status,
             start_time=min(began, ended) * _NANOS,
             end_time=ended * _NANOS,

@@ -90,7 +90,7 @@ def of_run(run: RunView) -> Iterator[Action]:
     """Yield the ways to stop a live run or one of its compensations."""
     if run.ended:
         return
-    if run.status != "paused":
+    if run.status != "paused" or run.queue:
         yield _with_reason(
             run.id, "pause", "No step begins until you resume it. Running steps finish."
         )

@@ -43,7 +43,7 @@ class Begin:
     ``version`` 0 is the newest; ``input`` is packed, a list by position or a map by name. A start
     that is rejected permanently is reported to ``parent`` (`children.refusal`). ``then`` says what
     to do to the run once it is known to have been started: nothing, `CANCEL` or `TERMINATE`.
-    ``policy`` is that of the start.
+    ``policy`` and ``restored`` are those of the start.
     """
 
     run_id: RunId
@@ -53,6 +53,7 @@ class Begin:
     input: bytes
     then: str = ""
     policy: str = commands.JOIN
+    restored: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,8 @@ def encode(message: Message) -> bytes:
     """Return a message as it is stored."""
     match message:
         case Begin():
-            return pack_record(["begin", *astuple(message)])
+            fields = astuple(message)  # Release 0.3 does not know the last one.
+            return pack_record(["begin", *(fields if message.restored else fields[:-1])])
         case Say(to, command, about):
             return pack_record(["say", to, command, about])
 

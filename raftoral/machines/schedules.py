@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import Sealed, bare, pack_record, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import commands, layout, outbox, runs
+from raftoral.machines import commands, layout, outbox, restored, runs
 from raftoral.machines.children import Parent, parent_of
 from raftoral.machines.events import ScheduleChanged
 from raftoral.machines.lifecycle import check_reason
@@ -307,7 +307,9 @@ def _begin(step: Step, schedule: Schedule, at: Millis, *, awaited: bool) -> Sche
     spec = schedule.plan
     run_id = run_id_of(schedule.id, at)
     parent = Parent(schedule.id, 0, "", awaited, step.index)
-    number = outbox.post(step, Begin(run_id, parent.encode(), spec.name, spec.version, spec.input))
+    begin = Begin(run_id, parent.encode(), spec.name, spec.version, spec.input)
+    lost = restored.may_have_fired(step.txn, at, buffered=awaited)
+    number = outbox.post(step, replace(begin, restored=lost))
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
 

@@ -191,6 +191,11 @@ def _versions(reader: Reader, name: str) -> Iterator[tuple[int, bytes]]:
         yield int.from_bytes(key[-4:], "big"), data
 
 
+def names(reader: Reader) -> list[str]:
+    """Return the names of the deployed workflows, without decoding a definition."""
+    return [*dict.fromkeys(key.split(b"/")[1].decode() for key, _ in reader.scan(b"d/"))]
+
+
 def all_definitions(reader: Reader) -> Iterator[Definition]:
     """Yield every definition, by name and version."""
     for _, data in reader.scan(b"d/"):

@@ -57,6 +57,10 @@ class Loader:
 
         return contracts.mismatch(decode(definition.ir), self._registry)
 
+    def activity_names(self) -> list[str]:
+        """Return the names of the application's activities."""
+        return [*self._registry.activities]
+
     def queues(self) -> list[Queue]:
         """Return the queues that the application declares."""
         return [*self._registry.queues.values()]

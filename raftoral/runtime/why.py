@@ -6,6 +6,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftoral.machines import restored
 from raftoral.replay.text import short
 from raftoral.replay.wording import fields_text
 
@@ -42,6 +43,9 @@ def why(run: RunView, now: int) -> Why:
         return _ended(run, f"{took(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
         return Why("parked", "No node can run it", run.reason, "It goes on by itself once one can.")
+    if run.status == "parked" and run.reason.startswith(restored.REASON):
+        then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
+        return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
         then = "Nothing is undone. It waits until you correct its code, resume it or cancel it."
         return Why("parked", "It is parked", run.reason, then)
@@ -120,7 +124,7 @@ def cause_line(cause: CauseView) -> str:
     """Return in one line what some runs have in common."""
     title = {
         "failed": f"{cause.step or cause.workflow} failed",
-        "failing": f"{cause.step} keeps failing",
+        "failing": f"{cause.step or cause.workflow} keeps failing",
         "waits": f"Waiting for the signal {cause.step}",
     }.get(cause.kind, cause.kind.capitalize())
     message = re.sub(

@@ -7,16 +7,18 @@ Owns the rules and their words: one function for each kind of warning, from the 
 from __future__ import annotations
 
 from datetime import timedelta
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftoral.machines import keys
 from raftoral.runtime.views import WarningView
 from raftoral.storage.room import Level, Room, in_words
 from raftoral.values import instant_of, millis_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from raftoral.ids import Millis
+    from raftoral.ids import Millis, NodeId
     from raftoral.runtime.views import GroupView, NodeView
 
 EXPIRES_SOON: Final = timedelta(days=30)
@@ -26,7 +28,8 @@ _ORDER: Final = ("error", "warning", "note")
 class Seen(NamedTuple):
     """What a node sees of its cluster at one moment.
 
-    ``waiting`` is why it cannot serve requests, ``upgrade`` what is left to do for an upgrade.
+    ``waiting`` is why it cannot serve requests, ``upgrade`` what is left to do for an upgrade. ``key_reports`` and
+    ``active_keys`` are those of `raftoral.machines.keys`.
     """
 
     nodes: list[NodeView]
@@ -34,6 +37,8 @@ class Seen(NamedTuple):
     now: Millis
     waiting: str = ""
     upgrade: str = ""
+    key_reports: Mapping[NodeId, keys.Report] = MappingProxyType({})
+    active_keys: Sequence[bytes] = ()
 
 
 def warnings_of(seen: Seen) -> list[WarningView]:
@@ -192,6 +197,47 @@ def _releases(seen: Seen) -> Iterator[WarningView]:
         yield WarningView("upgrade_open", "note", "an upgrade is not finished", seen.upgrade)
 
 
+# ------------------------------------------------------------------ encryption keys
+_MERGE: Final = (
+    "On that node, run `raftoral keys merge FILE OTHER` with its key file and a copy of one that has the key. "
+    "Do not replace its file: it may have keys that the other one lacks"
+)
+
+
+def _keys(seen: Seen) -> Iterator[WarningView]:
+    """Active keys that a node lacks, and new keys that wait for a node."""
+    reports = {int(node): report for node, report in seen.key_reports.items()}
+    everywhere = keys.shared(reports.values()) if len(reports) == len(seen.nodes) else set()
+    files = [each.ids for each in reports.values()]
+    new = {key for ids in files for key in ids} - everywhere - {*seen.active_keys}
+    no_codec = all(each.source == keys.NONE for each in reports.values())
+    for node in seen.nodes:
+        report = reports.get(node.id)
+        if report is not None and report.source != keys.FILE and not no_codec:
+            continue
+        has = [] if report is None else report.ids
+        if report is not None and (missing := [key for key in seen.active_keys if key not in has]):
+            yield WarningView(
+                "key_missing",
+                "error",
+                f"{_name(node)} lacks {_key_names(missing)}; runs with values encrypted by it wait there",
+                "Start it with --encryption and the cluster's key file" if no_codec else _MERGE,
+                node=node.id,
+            )
+        if waiting := sorted(new.difference(has)):
+            yield WarningView(
+                "key_waiting",
+                "warning",
+                f"the new {_key_names(waiting)} cannot encrypt until {_name(node)} has reported it",
+                _MERGE if node.alive else f"Start that node, or remove it. {_MERGE}",
+                node=node.id,
+            )
+
+
+def _key_names(ids: Sequence[bytes]) -> str:
+    return f"key {' and key '.join(each.hex() for each in ids)}"
+
+
 # ------------------------------------------------------------------ what is in the groups
 def _differences(seen: Seen) -> Iterator[WarningView]:
     for group in seen.groups:
@@ -230,6 +276,7 @@ _RULES: Final = (
     _clocks,
     _certificates,
     _releases,
+    _keys,
     _differences,
     _gaps,
     _parked,

@@ -2,13 +2,15 @@
 
 Each fact comes from one node: runs from the leader of their group, queues from that of group 0, and steps from the
 owner. So the sum over all nodes is that of the cluster. Without a majority, a node still gives what it knows itself.
+
+A labelled counter is exported as 0 as soon as its labels are known, because `rate` misses the first sample of a series.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from itertools import accumulate
+from itertools import accumulate, product
 from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -17,25 +19,31 @@ from prometheus_client.registry import Collector
 
 from raftoral.errors import RaftoralError
 from raftoral.ids import MANAGEMENT
-from raftoral.runtime.execution.tally import BOUNDS
-from raftoral.runtime.monitoring.state import warnings_now
+from raftoral.machines.runs import ENDED
+from raftoral.registry import catalog
+from raftoral.runtime.execution.tally import BOUNDS, Times
+from raftoral.runtime.monitoring.state import all_warnings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from prometheus_client.core import Metric
 
-    from raftoral.runtime.execution.tally import Times
     from raftoral.runtime.monitoring.observed import Observed
 
 ASK_S: Final = 2.0
+WARNINGS_S: Final = 4.0
+"""Longer than one silent node is waited for, so that the responses of the others count."""
 
 
 async def metrics_of(engine: Observed) -> str:
     """Return the page."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    registry.register(_Collected([*_own(engine), *await _of_cluster(engine)]))
+    warnings, shared = await asyncio.gather(all_warnings(engine, WARNINGS_S), _of_cluster(engine))
+    found = Counter((each.code, each.severity) for each in warnings)
+    doctor = _metric("warnings code severity", "What raftoral doctor reports on this node.", found)
+    registry.register(_Collected([*_by_name(engine), *_own(engine), doctor, *shared]))
     return generate_latest(registry).decode()
 
 
@@ -47,26 +55,48 @@ class _Collected(Collector):
         return self._metrics
 
 
+def _by_name(engine: Observed) -> Iterator[Metric]:
+    """Yield what is counted for each deployed workflow and each registered activity."""
+    tally = engine.tally
+    workflows = catalog.names(engine.host.groups[MANAGEMENT].state)
+    activities = engine.loader.activity_names()
+    running = Counter(
+        a.effect.call.activity for each in engine.executors.values() for a in each.under_way()
+    )
+    failed = Counter[str]()
+    for (activity, _), number in tally.failures.items():
+        failed[activity] += number
+    started, steps = _from_zero(workflows, tally.started), _from_zero(workflows, tally.steps)
+    ended = _from_zero(product(workflows, ENDED), tally.ended)
+    by_error = _from_zero(product(activities, ["other"]), tally.failures)
+    times = dict.fromkeys(activities, Times()) | tally.attempts
+    yield _metric("runs_started_total workflow", "Runs that began.", started)
+    yield _metric("runs_ended_total workflow status", "Runs that ended.", ended)
+    yield _metric(
+        "steps_total workflow", "Activities whose result or last failure is settled.", steps
+    )
+    yield _metric(
+        "attempts_running activity", "Attempts under way.", _from_zero(activities, running)
+    )
+    yield _metric(
+        "attempts_failed_total activity", "Attempts that failed.", _from_zero(activities, failed)
+    )
+    yield _metric("attempt_failures_total activity error", "The same, by error.", by_error)
+    yield _times("attempt_seconds activity", "How long attempts took.", times)
+
+
+def _from_zero(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, int]:
+    return {**dict.fromkeys(labels, 0), **counted}
+
+
 def _own(engine: Observed) -> Iterator[Metric]:
     tally, groups, room = (
         engine.tally,
         [each.view() for each in engine.host.groups.values()],
         engine.condition().room,
     )
-    running = Counter(
-        a.effect.call.activity for each in engine.executors.values() for a in each.under_way()
-    )
     lag = max((each.last - match for each in groups for match in each.match.values()), default=0)
-    warnings = Counter((each.code, each.severity) for each in warnings_now(engine))
-    yield _metric("runs_started_total workflow", "Runs that began.", tally.started)
-    yield _metric("runs_ended_total workflow status", "Runs that ended.", tally.ended)
     yield _metric("runs_taken_over_total", "Runs that came from another owner.", tally.taken_over)
-    yield _metric(
-        "steps_total workflow", "Activities whose result or last failure is settled.", tally.steps
-    )
-    yield _metric("attempts_running activity", "Attempts under way.", running)
-    yield _metric("attempt_failures_total activity error", "Attempts that failed.", tally.failures)
-    yield _times("attempt_seconds activity", "How long attempts took.", tally.attempts)
     yield _times(
         "commit_seconds", "From an owner's proposal until it is applied here.", {"": tally.commits}
     )
@@ -94,7 +124,6 @@ def _own(engine: Observed) -> Iterator[Metric]:
     )
     yield _metric("disk_free_bytes", "Free room on the disk of its data.", room.free)
     yield _metric("disk_size_bytes", "The size of that disk.", room.size)
-    yield _metric("warnings code severity", "What raftoral doctor explains.", warnings)
 
 
 async def _of_cluster(engine: Observed) -> list[Metric]:

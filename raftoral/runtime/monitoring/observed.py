@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId, Millis, NodeId
+    from raftoral.registry.loader import Loader
     from raftoral.runtime.base.backpressure import Lane
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.cluster.conditions import Condition, Conditions
@@ -40,6 +41,7 @@ class Observed(Protocol):
 
     config: NodeConfig
     host: Host
+    loader: Loader
     transport: Network
     executors: dict[GroupId, Executor]
     tally: Tally

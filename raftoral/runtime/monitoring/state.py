@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from raftoral.errors import RaftoralError
 from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import management, planner, runs
+from raftoral.machines import keys, management, planner, runs
 from raftoral.machines.commands import MoveMember
 from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
@@ -230,7 +230,17 @@ def _plan(engine: Observed, reader: Reader) -> str:
 
 def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NOTHING) -> Seen:
     nodes, upgrade = node_views(engine, groups.owned, gaps), engine.services.releases.pending()
-    return Seen(nodes, groups.views, engine.wall(), waiting_for(engine), upgrade)
+    topology = engine.host.groups[MANAGEMENT].state
+    reports = keys.reports(topology, [NodeId(each.id) for each in nodes])
+    return Seen(
+        nodes,
+        groups.views,
+        engine.wall(),
+        waiting_for(engine),
+        upgrade,
+        key_reports=reports,
+        active_keys=keys.active(topology),
+    )
 
 
 def warnings_now(engine: Observed) -> list[WarningView]:
@@ -241,14 +251,35 @@ def warnings_now(engine: Observed) -> list[WarningView]:
 def _here_only(engine: Observed) -> list[WarningView]:
     """Return what only this node knows: from its start, and of runs that it cannot go on with."""
     stuck = [
-        WarningView(
-            "run_stuck", "warning", f"run {run} stops on this node: {live.core.stuck}", run=run
-        )
+        WarningView("run_stuck", "warning", f"run {run} stops on this node: {why}", run=run)
         for executor in engine.executors.values()
         for run, live in executor.live.items()
-        if live.core.stuck
+        if (why := live.core.stuck or (live.vault and live.vault.problem))
     ]
     return [*engine.warnings, *stuck[:10]]
+
+
+async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
+    """Return the warnings of `cluster_view`. What other nodes do not report in time is left out."""
+    groups, gaps = Groups(_views_here(engine), Counter()), _NOTHING
+
+    async def ask_groups() -> None:
+        nonlocal groups
+        if not all(each.member for each in groups.views):
+            groups = await groups_of_all(engine)
+
+    async def ask_gaps() -> None:
+        nonlocal gaps
+        gaps = await engine.services.versions.gaps()
+
+    with suppress(RaftoralError, TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await asyncio.gather(ask_groups(), ask_gaps())
+    return _warnings(engine, _seen(engine, groups, gaps))
+
+
+def _warnings(engine: Observed, seen: Seen) -> list[WarningView]:
+    return [*warnings_of(seen), *_here_only(engine)]
 
 
 async def cluster_view(engine: Observed) -> ClusterView:
@@ -274,7 +305,7 @@ async def cluster_view(engine: Observed) -> ClusterView:
         groups=seen.groups,
         nodes=seen.nodes,
         definitions=_count(catalog.all_definitions(reader)),
-        warnings=[*warnings_of(seen), *_here_only(engine)],
+        warnings=_warnings(engine, seen),
         waiting=seen.waiting,
         plan="\n".join([_plan(engine, reader), *delays]),
         format=management.cluster_format(reader),

@@ -223,6 +223,9 @@ class Counts:
             if run.status == runs.RUNNING and (failing(steps) or awaited(steps)):
                 need = "failing" if first.error else "waits"
                 stand = stand._replace(need=need, name=first.name, error=first.error)
+        live = self._executors[group].live.get(run_id)
+        if run.status == runs.RUNNING and live and live.vault and live.vault.problem:
+            stand = stand._replace(need="failing", name="", error="CodecFailed")
         census.put(run_id, stand, since)
 
 

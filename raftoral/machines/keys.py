@@ -1,0 +1,93 @@
+"""Which keys may encrypt, in group 0. It holds only the ids of keys.
+
+Each node reports the ids in its key file. A key becomes *active* when it is the newest one that all nodes with a key
+file have; a node that has not reported lacks it. Every key that was ever active stays recorded, also through a
+restore, since stored values may need it. The record starts with the ids in the first report of each node that is
+there when reporting begins: those may have encrypted before.
+
+Keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once all nodes have reported.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
+from raftoral.ids import NodeId
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import ReportKeys
+
+FILE, CUSTOM, NONE = "file", "custom", "none"
+"""What a node encrypts with: the cluster's key file, a codec of the application, or nothing."""
+
+_REPORTS: Final = b"k/"
+_ACTIVE: Final = b"U"
+_SEEDED: Final = b"I"
+KEPT: Final = (_ACTIVE, _SEEDED)
+"""What a restore keeps."""
+
+
+class Report(NamedTuple):
+    """What a node has last reported."""
+
+    source: str
+    ids: list[bytes]
+
+
+def reports(reader: Reader, nodes: Collection[NodeId]) -> dict[NodeId, Report]:
+    """Return the reports of those ``nodes`` that have made one."""
+    stored = {node: reader.get(_key(node)) for node in nodes}
+    return {node: Report(*unpack_record(data)) for node, data in stored.items() if data}
+
+
+def active(reader: Reader) -> list[bytes]:
+    """Return the ids of all keys that were ever active."""
+    data = reader.get(_ACTIVE)
+    return [] if data is None else unpack_record(data)
+
+
+def shared(known: Collection[Report]) -> set[bytes]:
+    """Return the ids that are in all reported key files."""
+    files = [set(each.ids) for each in known if each.source == FILE]
+    return set.intersection(*files) if files else set()
+
+
+def due(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
+    """Return the keys to activate now. Files that were merged in different orders may each have their own newest."""
+    known = reports(reader, nodes).values()
+    if len(known) < len(nodes):
+        return []
+    everywhere, used = shared(known), active(reader)
+    newest = (key for each in known for key in [k for k in each.ids if k in everywhere][-1:])
+    return [key for key in dict.fromkeys(newest) if key not in used]
+
+
+def report(txn: Transaction, command: ReportKeys, nodes: Collection[NodeId]) -> None:
+    """Store the report of one of the cluster's ``nodes``, and activate what is due."""
+    if command.node not in nodes:
+        raise UsageError(f"no node {command.node} is in the cluster")
+    if command.source not in (FILE, CUSTOM, NONE) or (command.ids and command.source != FILE):
+        raise UsageError("only a node with a key file reports keys")
+    for key in [key for key, _ in txn.scan(_REPORTS)]:
+        if NodeId(int.from_bytes(key.removeprefix(_REPORTS), "big")) not in nodes:
+            txn.delete(key)
+    if txn.get(_SEEDED) is None and txn.get(_key(command.node)) is None:
+        _activate(txn, command.ids)
+    txn.put(_key(command.node), pack_record([command.source, command.ids]))
+    if active(txn) and len(reports(txn, nodes)) == len(nodes):
+        txn.put(_SEEDED, b"1")
+    _activate(txn, due(txn, nodes))
+
+
+def _activate(txn: Transaction, ids: list[bytes]) -> None:
+    if ids:
+        txn.put(_ACTIVE, pack_record([*dict.fromkeys([*active(txn), *ids])]))
+
+
+def _key(node: NodeId) -> bytes:
+    return _REPORTS + node.to_bytes(4, "big")

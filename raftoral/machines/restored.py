@@ -1,0 +1,84 @@
+"""The mark of runs whose newest steps may be lost, after a restore or a recovery.
+
+Ordinary steps are simply repeated. A marked run parks before it starts an ``at_most_once`` step, which the lost
+cluster may have done, until a user resumes it. Children inherit the mark, and so do the runs that schedules start for
+times in the lost period. Key: ``R`` is that period.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.ids import RunId
+from raftoral.machines import layout, outbox, runs
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.ids import Millis
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.runs import Run
+
+REASON: Final = "the cluster was restored, and this at_most_once step may have been done already: "
+BATCH: Final = 200
+_PERIOD: Final = b"R"
+
+
+def mark_runs(txn: Transaction) -> Iterator[None]:
+    """Mark the live runs of a group. Yields after each batch, so that the caller can flush it."""
+    start = layout.LIVE
+    while keys := [key for key, _ in islice(txn.scan(layout.LIVE, start), BATCH)]:
+        for key in keys:
+            run = runs.find(txn, RunId(key.removeprefix(layout.LIVE).decode()))
+            assert run is not None, "an index names a run that is not there"
+            runs.put(txn, run._replace(restored=True), run)
+        start = keys[-1] + b"\0"
+        yield
+
+
+def mark_starts(txn: Transaction, until: Millis) -> Iterator[None]:
+    """Mark the runs that a group has yet to start: from its outbox, and by schedules for times up to ``until``.
+
+    Yields like `mark_runs`.
+    """
+    earlier = txn.get(_PERIOD)
+    since = runs.clock(txn) if earlier is None else unpack_record(earlier)[0]
+    txn.put(_PERIOD, pack_record([since, until]))
+    yield
+    start = 0
+    while batch := [*islice(outbox.messages(txn, start), BATCH)]:
+        for number, message in batch:
+            if isinstance(message, outbox.Begin):
+                txn.put(layout.message_key(number), outbox.encode(replace(message, restored=True)))
+        start = batch[-1][0] + 1
+        yield
+
+
+def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:
+    """Return whether the lost cluster may have started a schedule's run for the time ``at``.
+
+    A ``buffered`` run may start long after its time.
+    """
+    period = reader.get(_PERIOD)
+    if period is None:
+        return False
+    since, until = unpack_record(period)
+    return bool(at <= until and (buffered or at > since))
+
+
+def reason(activity: str, path: str) -> str:
+    """Return why a marked run is parked before a step."""
+    return f"{REASON}{activity} ({path})"
+
+
+def is_parked(run: Run) -> bool:
+    """Return whether a run is parked because of its mark."""
+    return run.fault.startswith(REASON)
+
+
+def is_confirmed_by_resume(run: Run) -> bool:
+    """Return whether a resume clears the mark: not if it is meant for a pause, a queue or a bug."""
+    return run.restored and (is_parked(run) or run.status == runs.RUNNING)
