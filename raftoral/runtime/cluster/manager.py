@@ -304,7 +304,9 @@ class Manager:
                         node,
                     )
                 if is_up or (owns and heirs):
-                    command = TakeOver(node, heirs, TAKE_OVER_LIMIT, self._may_plan and not lost)
+                    # Without heirs its runs would be parked, also if a `Publish` is committed just before.
+                    limit = TAKE_OVER_LIMIT if heirs else 0
+                    command = TakeOver(node, heirs, limit, self._may_plan and not lost)
                     self._steps.propose(group, f"lost-{node}", command.encode())
 
     def _forget(self, group: GroupId) -> None:
