@@ -145,7 +145,7 @@ def pack(
     the place, and `LimitExceeded` above 256 KiB. ``names`` are how the items of a list are called.
     """
     try:
-        data = cast("bytes", _pack(_canonical(value, DEPTH_MAX - depth_max, floats)))
+        data: bytes = _pack(_canonical(value, DEPTH_MAX - depth_max, floats))
     except _TooDeep as unfit:
         raise InvalidInput(f"{_at(unfit.place, names)} {unfit} {depth_max} levels") from None
     except _Unfit as unfit:
@@ -197,7 +197,7 @@ def unpack_trusted(data: bytes) -> Value:
     hold nothing, and accepts some that `pack` would not write.
     """
     try:
-        value = msgpack.unpackb(
+        value: Value = msgpack.unpackb(
             data,
             ext_hook=_from_ext,
             list_hook=_from_list if _MARK_BYTES in data else None,
@@ -207,7 +207,7 @@ def unpack_trusted(data: bytes) -> Value:
         )
     except (ValueError, InvalidOperation, OverflowError, msgpack.UnpackException) as error:
         raise CorruptionError(f"these bytes hold no stored value: {error}") from None
-    return cast("Value", value)
+    return value
 
 
 def unpack_first(data: bytes, count: int) -> list[Any]:
@@ -226,7 +226,7 @@ def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
         ):
             value = _canonical(value, DEPTH_MAX - depth_max, floats=True)
         # Without such bytes there is nothing to sort, and nothing that cannot be stored.
-        return bool(msgpack.packb(value) == data)
+        return data == _pack(value)
     except (_Unfit, UnicodeEncodeError):
         return False
 
@@ -251,6 +251,8 @@ def _canonical(value: Any, depth: int, floats: bool) -> Any:
             raise _TooDeep("is nested deeper than")
         if len(value) > ITEMS_MAX:
             raise _Unfit(f"has {len(value):,} items; one list or map may have {ITEMS_MAX:,}")
+        if not value:
+            return value
         inside = _canonical_map if kind is dict else _canonical_list
         return inside(value, depth + 1, floats)
     if floats and kind is float and isfinite(value):
@@ -286,6 +288,8 @@ def _is_flat(extra: Any) -> bool:
 def _from_list(items: list[Any]) -> Any:
     if not items or items[0] is not _MARK:
         return items
+    if len(items) == 3 and type(items[2]) is dict and type(items[1]) is str and not items[1]:
+        return TaggedMap(items[2])  # The most common one: a map whose keys are not sorted.
     try:
         _, tag, payload, *extra = items
         if type(tag) is str:
@@ -296,14 +300,14 @@ def _from_list(items: list[Any]) -> Any:
 
 
 def _canonical_list(value: Sequence[Any], depth: int, floats: bool) -> list[Any]:
-    items: list[Any] = []
+    items, at = [*value], 0
     try:
-        for item in value:
+        for at, item in enumerate(items):
             kind = type(item)
-            plain = kind in _PLAIN or (kind is int and INT_MIN <= item <= INT_MAX)
-            items.append(item if plain else _canonical(item, depth, floats))
+            if kind not in _PLAIN and (kind is not int or not INT_MIN <= item <= INT_MAX):
+                items[at] = _canonical(item, depth, floats)
     except _Unfit as unfit:
-        unfit.place.append(len(items))
+        unfit.place.append(at)
         raise
     return items
 
@@ -318,8 +322,10 @@ def _canonical_map(
     key = ""
     try:
         for key in order(value):
-            item = value[key]
-            items[key] = item if type(item) in _PLAIN else _canonical(item, depth, floats)
+            item = items[key] = value[key]
+            kind = type(item)
+            if kind not in _PLAIN and (kind is not int or not INT_MIN <= item <= INT_MAX):
+                items[key] = _canonical(item, depth, floats)
     except _Unfit as unfit:
         unfit.place.append(key)
         raise
@@ -411,12 +417,14 @@ def trimmed(record: tuple[Any, ...]) -> tuple[Any, ...]:
     What is stored so is read again by calling the type. A field that is added later, last and with a
     default, changes no bytes until it has another value.
     """
-    defaults: dict[str, Any] = type(record)._field_defaults  # type: ignore[attr-defined]
+    defaults: dict[str, Any] = record._field_defaults  # type: ignore[attr-defined]
+    if not defaults:
+        return record
     end = len(record)
-    if defaults:
-        names: tuple[str, ...] = type(record)._fields  # type: ignore[attr-defined]
-        while end and names[end - 1] in defaults and record[end - 1] == defaults[names[end - 1]]:
-            end -= 1
+    for default in reversed(defaults.values()):
+        if record[end - 1] != default:
+            break
+        end -= 1
     return record[:end]
 
 
@@ -445,5 +453,16 @@ def unpack_record(data: bytes | memoryview) -> list[Any]:
     except (ValueError, msgpack.UnpackException) as error:
         raise CorruptionError(f"these bytes hold no record: {error}") from None
     if type(record) is not list:
+        raise CorruptionError(f"a record is a list, not {type(record).__name__}")
+    return record
+
+
+def unpack_tuple(data: bytes) -> tuple[Any, ...]:
+    """Return `unpack_record` with a tuple for each list."""
+    try:
+        record = msgpack.unpackb(data, use_list=False, max_map_len=0, max_ext_len=0)
+    except (ValueError, msgpack.UnpackException) as error:
+        raise CorruptionError(f"these bytes hold no record: {error}") from None
+    if type(record) is not tuple:
         raise CorruptionError(f"a record is a list, not {type(record).__name__}")
     return record

@@ -7,10 +7,14 @@ nodes and the simulator, and `Overlay`, the transaction in which one `apply` col
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from typing import TYPE_CHECKING, Protocol
+from itertools import islice
+from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+
+_INSERTED_MAX: Final = 16
+"""Up to so many new keys are inserted into a sorted list one by one; for more it is sorted again."""
 
 
 class Reader(Protocol):
@@ -93,10 +97,13 @@ class Overlay:
     The owner of the disk puts them into its batch and then calls `clear`.
     """
 
+    __slots__ = ("_base", "_order", "writes")
+
     def __init__(self, base: Reader) -> None:
         self._base = base
         self.writes: dict[bytes, bytes | None] = {}
         self._order: list[bytes] = []
+        """The keys that `writes` had at the last scan, sorted. Most transactions never scan."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key`` as this transaction sees it."""
@@ -106,14 +113,10 @@ class Overlay:
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set ``key`` in this transaction."""
-        if key not in self.writes:
-            insort(self._order, key)
         self.writes[key] = value
 
     def delete(self, key: bytes) -> None:
         """Remove ``key`` in this transaction."""
-        if key not in self.writes:
-            insort(self._order, key)
         self.writes[key] = None
 
     def scan(
@@ -121,10 +124,19 @@ class Overlay:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs under ``prefix``, own writes included; see `Reader.scan`."""
         stored = self._base.scan(prefix, start, reverse=reverse)
-        low, high = _bounds(prefix, start, reverse=reverse)
-        mine = _slice(self._order, low, high)
-        if not mine:
+        order = self._order
+        if new := len(self.writes) - len(order):
+            keys = islice(reversed(self.writes), new)
+            if new > _INSERTED_MAX:
+                order += keys
+                order.sort()
+            else:
+                for key in keys:
+                    insort(order, key)
+        first = bisect_left(order, prefix)
+        if first == len(order) or not order[first].startswith(prefix):
             return stored
+        mine = _slice(order, *_bounds(prefix, start, reverse=reverse))
         if reverse:
             mine.reverse()
         return self._merged(mine, self.writes, stored, reverse=reverse)
@@ -158,8 +170,6 @@ class Overlay:
     def absorb(self, newer: Overlay) -> None:
         """Take over the writes of ``newer``, which is empty afterwards."""
         if self.writes:
-            self._order += [key for key in newer._order if key not in self.writes]
-            self._order.sort()
             self.writes.update(newer.writes)
         else:
             self.writes, self._order = newer.writes, newer._order
@@ -167,6 +177,9 @@ class Overlay:
 
     def pour(self, txn: Transaction) -> None:
         """Put the writes into ``txn``."""
+        if type(txn) is Overlay:
+            txn.writes.update(self.writes)
+            return
         for key, value in self.writes.items():
             if value is None:
                 txn.delete(key)

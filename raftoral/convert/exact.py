@@ -47,6 +47,9 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 _TOO_DEEP: Final = "it contains itself, or is nested too deeply"
+_TEXT: Final = frozenset({str})
+_DATA: Final = AS_STORED | {float}
+_DATA_DEPTH_MAX: Final = 16
 _UNCHECKED: Final = "$unchecked"
 _RAW: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
 """Types whose values a reader converts to the declared type, or refuses."""
@@ -76,7 +79,7 @@ class Values:
         """Return the stored form of a value that comes back as ``kind``; raw data is validated here, once."""
         if (kind is Any or type(value) is kind) and _is_plain(value):
             return value  # type: ignore[return-value]
-        if kind is UNRESOLVED:
+        if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_data(value)):
             return self.data(value, at)
         return _guarded(at, _admitted, value, kind)[0]  # type: ignore[no-any-return]
 
@@ -181,8 +184,24 @@ def _is_plain(value: Any) -> bool:
     """Return whether a value is its own stored form, so that there is nothing to write and to compare."""
     kind = type(value)
     if kind is int:
-        return bool(INT_MIN <= value <= INT_MAX)
-    return bool(value.isascii()) if kind is str else kind in AS_STORED
+        return INT_MIN <= value <= INT_MAX  # type: ignore[no-any-return]
+    return value.isascii() if kind is str else kind in AS_STORED
+
+
+def _is_data(value: Any, depth: int = 0) -> bool:
+    """Return whether a value is only lists and maps of atoms, as in JSON: those always come back the same."""
+    kind = type(value)
+    if depth > _DATA_DEPTH_MAX:
+        return False
+    if kind is dict:
+        if not _TEXT.issuperset(map(type, value)):
+            return False
+        value = value.values()
+    elif kind is not list:
+        return False
+    return _DATA.issuperset(map(type, value)) or all(
+        type(item) in _DATA or _is_data(item, depth + 1) for item in value
+    )
 
 
 def result_as(stored: Value, kind: Any = Any) -> Any:

@@ -153,7 +153,7 @@ class Writer:
         items, plain_keys, key = {}, True, None
         try:
             for key, item in value.items():
-                items[key] = self.write(item)
+                items[key] = item if type(item) is str and item.isascii() else self.write(item)
                 plain_keys = (
                     plain_keys and type(key) is str and (key.isascii() or _text(key) is key)
                 )
@@ -161,8 +161,8 @@ class Writer:
             raise unfit.inside(step_to(key)) from None
         if not plain_keys:
             return tagged(_mapping_tag(value), *self._with_other_keys(items))
-        if type(value) is dict and (len(items) < 2 or [*items] == sorted(items)):
-            return items
+        if type(value) is dict:
+            return items if len(items) < 2 or [*items] == sorted(items) else TaggedMap(items)
         return tagged(_mapping_tag(value), items)
 
     def _with_other_keys(self, items: dict[Any, Any]) -> tuple[dict[str, Any], Any]:

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from dataclasses import MISSING, Field, dataclass, field, fields
 from functools import cache
+from operator import attrgetter
 from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
+    NamedTuple,
     TypeVar,
     dataclass_transform,
     get_args,
@@ -25,7 +27,7 @@ from raftoral.ids import NodeId
 from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
 K = TypeVar("K")
 
@@ -67,13 +69,14 @@ class Command:
     def encode(self) -> bytes:
         """Return the bytes that stand in the log; `UsageError` for halves of characters."""
         kind: Any = type(self)
-        values = self._values()
-        for default in _defaults(kind):
-            if values[-1] != default:
+        record_of, defaults = _writing(kind)
+        record = record_of(self)
+        for default in defaults:
+            if record[-1] != default:
                 break
-            values.pop()
+            record = record[:-1]
         try:
-            return pack_record([self.tag, *values])
+            return pack_record(record)
         except UnicodeEncodeError as error:
             half = error.object[error.start]
             raise UsageError(
@@ -82,6 +85,12 @@ class Command:
 
 
 @cache
+def _writing(kind: Any) -> tuple[Callable[[Command], tuple[Any, ...]], tuple[Any, ...]]:
+    """Return what makes the whole record of a command of this kind, and `_defaults`."""
+    names = kind.__match_args__
+    return attrgetter("tag", *names) if names else lambda each: (each.tag,), _defaults(kind)
+
+
 def _defaults(kind: Any) -> tuple[Any, ...]:
     """Return the defaults of the fields that have one, the last field first."""
     found = []
@@ -103,7 +112,7 @@ class Decoder:
     """Reads commands of some kinds, each known by its tag."""
 
     def __init__(self, kinds: Iterable[type[Command]]) -> None:
-        self._kinds = {kind.tag: (kind, _types(kind), _needed(kind)) for kind in kinds}
+        self._kinds = {kind.tag: _Shape.of(kind) for kind in kinds}
 
     def decode(self, data: bytes) -> Command:
         """Return the command of log bytes; `UsageError` if they hold none.
@@ -114,18 +123,45 @@ class Decoder:
         """
         try:
             tag, *values = unpack_record(data)
-            kind, types, needed = self._kinds[tag]
+            shape = self._kinds[tag]
         except KeyError:
             if type(tag) is str:
                 raise ReleaseTooOld(f"the command `{tag:.40}`") from None
             raise UsageError("these bytes hold no command") from None
         except (CorruptionError, ValueError, TypeError):
             raise UsageError("these bytes hold no command") from None
-        if len(values) > len(types):
+        if len(values) > len(shape.types):
             raise ReleaseTooOld(f"a `{tag}` command with a new field")
-        if not needed <= len(values) or not all(map(_fits, values, types)):
+        if not shape.fits(values):
             raise UsageError(f"the fields of this `{tag}` command are not what they must be")
-        return kind(*values)
+        return shape.kind(*values)
+
+
+class _Shape(NamedTuple):
+    """What the fields of one kind of command must be; ``outer`` has the class of each."""
+
+    kind: type[Command]
+    types: list[Any]
+    outer: list[type]
+    needed: int
+
+    @classmethod
+    def of(cls, kind: type[Command]) -> _Shape:
+        types = _types(kind)
+        outer = [list if type(each) is tuple else int if each is NodeId else each for each in types]
+        return cls(kind, types, outer, _needed(kind))
+
+    def fits(self, values: list[Any]) -> bool:
+        count = len(values)
+        if count < self.needed or [*map(type, values)] != self.outer[:count]:
+            return False
+        for value, kind in zip(values, self.types, strict=False):
+            if kind is int:
+                if not 0 <= value <= INT_MAX:
+                    return False
+            elif kind is not str and kind is not bytes and not _fits(value, kind):
+                return False
+        return True
 
 
 def _types(kind: type[Command]) -> list[Any]:
@@ -139,6 +175,8 @@ def _needed(kind: type[Command]) -> int:
 
 
 def _fits(value: Any, kind: Any) -> bool:
+    if kind == (bytes,):
+        return type(value) is list and {*map(type, value)} <= {bytes}
     if isinstance(kind, tuple):
         return type(value) is list and all(_fits(each, kind[0]) for each in value)
     if kind is NodeId:

@@ -20,7 +20,7 @@ class RunCreated:
     event: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, which would make each step pay three times as much for it.
 class Settled:
     """A run's history grew from ``base`` by ``events``: settled by its owner, or arrived."""
 

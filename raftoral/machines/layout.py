@@ -24,6 +24,7 @@ from __future__ import annotations
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import takewhile
+from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import pack_record
@@ -59,6 +60,8 @@ MIGRATED: Final = b"M/"
 STAMP_BYTES: Final = 6
 """How many bytes stand before each stored event: when it was settled, on the group's clock."""
 
+_TWO_U64: Final = Struct(">QQ")
+
 
 def u64(number: int) -> bytes:
     """Return eight bytes that sort as the number does."""
@@ -86,12 +89,12 @@ def record_key(run_id: str) -> bytes:
 
 def history_prefix(run_id: RunId, generation: int) -> bytes:
     """Return the prefix of the events of one generation of a run."""
-    return run_prefix(run_id) + b"h/" + u64(generation)
+    return run_prefix(run_id) + b"h/" + generation.to_bytes(8, "big")
 
 
 def event_key(run_id: RunId, generation: int, position: int) -> bytes:
     """Return the key of one event."""
-    return history_prefix(run_id, generation) + u64(position)
+    return b"%bh/%b" % (run_prefix(run_id), _TWO_U64.pack(generation, position))
 
 
 def removable_key(due: int, generation: int, run_id: RunId) -> bytes:

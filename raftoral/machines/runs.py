@@ -10,7 +10,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import pack_record, trimmed, unpack, unpack_record
+from raftoral.codec import pack_record, trimmed, unpack, unpack_record, unpack_tuple
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import counting, layout, trail
@@ -151,33 +151,38 @@ class Run(NamedTuple):
         return self.status in LIVE
 
     @property
+    def retried(self) -> bool:
+        """Return whether this generation comes from a retry, so that `raftoral.machines.again` may know its steps."""
+        return self.keys != self.generation
+
+    @property
     def held(self) -> bool:
         """Return whether it must not be forgotten yet: another group still counts on it."""
         return bool(self.untold or self.origin)
 
     def encode(self) -> bytes:
         """Return the stored record: all fields but the id, as `trimmed` leaves them."""
+        if self[_USUAL:] == _DEFAULTS[_USUAL - _NEEDED :] and self.chain:
+            return pack_record(self[1:_USUAL])
         return pack_record(trimmed(self)[1:])
 
 
 _STORED: Final = Run._fields[1:]
-_TUPLES: Final = tuple(
-    _STORED.index(name) for name in ("refused", "search", "origin", "losses", "queue", "planned")
-)
+_DEFAULTS: Final = tuple(Run._field_defaults.values())
+_NEEDED: Final = len(Run._fields) - len(_DEFAULTS)
+_LENGTH, _SIZE, _CHAIN = map(Run._fields.index, ("length", "size", "chain"))
+_USUAL: Final = _CHAIN + 1
+"""The record of most live runs ends with its ``chain``."""
 
 
 def _decode(run_id: RunId, data: bytes) -> Run:
-    values = unpack_record(data)
-    for place in _TUPLES:
-        if place < len(values):
-            values[place] = tuple(values[place])
-    try:
-        return Run(run_id, *values)
-    except TypeError:
+    values = unpack_tuple(data)
+    if not _NEEDED - 1 <= len(values) <= len(_STORED):
         raise CorruptionError(
             f"the record of run {run_id} has {len(values)} fields; this release knows "
             f"{len(_STORED)}"
-        ) from None
+        )
+    return tuple.__new__(Run, (run_id, *values, *_DEFAULTS[len(values) + 1 - _NEEDED :]))
 
 
 # ------------------------------------------------------------------ writing
@@ -217,7 +222,7 @@ def put(txn: Transaction, new: Run, old: Run | None) -> None:
     if old is not None:
         if old.owner != new.owner or old.generation != new.generation:
             trail.note_owner(txn, new, old)
-        if (old.status, old.owner, old.held) == (new.status, new.owner, new.held):
+        if old.status == new.status and old.owner == new.owner and old.held == new.held:
             return
         if old.status != new.status:
             layout.add(txn, old.status, -1)
@@ -238,10 +243,14 @@ def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> R
     stamp = at.to_bytes(STAMP_BYTES, "big")
     size = run.size
     chain = chained(run.chain if run.length else b"", events)
-    for offset, data in enumerate(events):
-        txn.put(layout.event_key(run.id, run.generation, run.length + offset), stamp + data)
+    length: int = run.length
+    for data in events:
+        txn.put(layout.event_key(run.id, run.generation, length), stamp + data)
         size += len(data)
-    return run._replace(length=Position(run.length + len(events)), size=size, chain=chain)
+        length += 1
+    fields: list[Any] = [*run]  # `_replace` looks up each of forty names.
+    fields[_LENGTH], fields[_SIZE], fields[_CHAIN] = length, size, chain
+    return tuple.__new__(Run, fields)
 
 
 def remove(txn: Transaction, run: Run) -> None:

@@ -54,19 +54,23 @@ def settle(step: Step, command: commands.Settle) -> Result:
 def _decoded(command: commands.Settle) -> list[history.Event]:
     """Return the events of a settlement, each of the right form, and what ends it at its end."""
     events = command.events
-    if not (events or command.caught_up) or not all(
-        0 < len(data) <= history.EVENT_BYTES_MAX for data in events
+    sizes = [*map(len, events)]
+    if not (
+        0 < min(sizes) <= max(sizes) <= history.EVENT_BYTES_MAX if sizes else command.caught_up
     ):
         raise UsageError(
             f"a settlement has events, each of at most {history.EVENT_BYTES_MAX:,} bytes"
         )
     try:
-        decoded = [history.take(data) for data in events]
+        decoded = [*map(history.take, events)]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
-    if any(isinstance(event, RunEnded | history.ContinuedAsNew) for event in decoded[:-1]):
+    if not _LAST.isdisjoint(map(type, decoded[:-1])):
         raise UsageError("nothing comes after the end of a run, or of a generation")
     return decoded
+
+
+_LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
 
 
 # ------------------------------------------------------------------ one event

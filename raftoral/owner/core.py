@@ -49,7 +49,7 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
     from raftoral.kv import Reader
@@ -152,7 +152,8 @@ class Surroundings(Protocol):
 
 
 # ------------------------------------------------------------------ what happened
-@dataclass(frozen=True, slots=True)
+# Each step makes the first two, and a frozen dataclass takes three times as long to make.
+@dataclass(slots=True)
 class Committed:
     """The history grew from ``base`` by ``events``, which made ``run`` of the record."""
 
@@ -161,7 +162,7 @@ class Committed:
     events: Sequence[bytes]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class AttemptEnded:
     """The attempt at ``path`` ended: in a stored value, or in an exception.
 
@@ -424,11 +425,13 @@ class RunOwner:
         match happened:
             case Committed():
                 self._committed(happened)
-            case AttemptEnded(path, outcome, typed):
+            case AttemptEnded():
+                path = happened.path
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
                     self._permits.pop(path, None)
-                    self._answer(path, self._attempt_event(wait, outcome, typed=typed))
+                    event = self._attempt_event(wait, happened.outcome, typed=happened.typed)
+                    self._answer(path, event)
             case HeartbeatTold(path, details):
                 if path in self._attempts:
                     self._answer(path + BEAT, encode(HeartbeatNoted(path, details)))
@@ -564,8 +567,10 @@ class RunOwner:
 
     def no_room(self, size: int = 0) -> LimitExceeded | None:
         """Return why the history takes no other part, whose event has ``size`` bytes; None if it does."""
-        events = self.run.length + len(self._answers)
-        size += self.run.size + sum(map(len, self._answers.values()))
+        events, size = self.run.length, size + self.run.size
+        if self._answers:
+            events += len(self._answers)
+            size += sum(map(len, self._answers.values()))
         if events < PARTS_EVENTS_MAX and size <= PARTS_BYTES_MAX:
             return None
         return LimitExceeded(
@@ -669,13 +674,13 @@ class RunOwner:
 
     def _advance(self, replay: Replay) -> Ready:
         """Return what to do for a run whose code can continue here."""
-        tail = self._unsent or replay.yielded or self._is_behind()
-        if not (self._todo or replay.changed or self._takers or tail or self._parts):
-            return NOTHING
+        if not (self._todo or replay.changed or self._takers or self._parts):
+            settle = self._settlement(replay)
+            return NOTHING if settle is None else Ready(settle, self._flight.round)
         todo = _Todo([], [], [], [], [], [])
         try:
             # First drop all answers that nothing waits for, so that they do not count as a full settlement.
-            for wait in [*self._open_waits(replay, todo.drop)]:
+            for wait in self._open_waits(replay, todo.drop):
                 if replay.yielded + len(self._unsent) >= self._events_max:
                     self._todo[wait.path] = None  # Later: it may be another answer by then.
                 else:
@@ -685,10 +690,13 @@ class RunOwner:
         except RaftoralError as error:
             return self._hand_over(f"no event can hold what the run waits for: {error}")
         settle = self._settlement(replay)
-        parts = self._release_parts() if self._parts else []
+        parts = self._release_parts() if self._parts else ()
         if settle is None and not parts and not any(todo):
             return NOTHING
-        return Ready(settle, self._flight.round, *todo[:5], aside=todo.aside, parts=parts)
+        begin, queue, stop, drop, wake, aside = todo
+        return Ready(
+            settle, self._flight.round, begin, queue, stop, drop, wake, "", None, aside, parts
+        )
 
     def _release_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
         """Return the parts whose attempts continue. An `at_most_once` step cannot continue anywhere else."""
@@ -711,9 +719,8 @@ class RunOwner:
             return self.slow
         if self.replay is None:
             return ""
-        return next((words for words, _ in self.replay.bugs.values()), "") or self._deadly(
-            self.replay
-        )
+        words = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
+        return words or ("" if self._losses == () else self._deadly(self.replay))
 
     def _deadly(self, replay: Replay) -> str:
         """Return the step that seems to end one owner after another; empty if there is none."""
@@ -738,8 +745,8 @@ class RunOwner:
         self.leaving = True
         return Ready(hand_over=why)
 
-    def _open_waits(self, replay: Replay, drop: list[str]) -> Iterator[Wait]:
-        """Yield what is to be looked at and has no answer yet; forget that it is to be looked at.
+    def _open_waits(self, replay: Replay, drop: list[str]) -> list[Wait]:
+        """Return what is to be looked at and has no answer yet; forget that it is to be looked at.
 
         An answer to what nothing waits for any more is dropped if it is not in flight, and so is an
         attempt: the step was skipped.
@@ -752,6 +759,7 @@ class RunOwner:
         if self._events_max == 1 and len(todo) > 1:
             # In the order in which a new owner would look, so that a crash changes nothing in a test.
             todo = {path: None for path in waits if path in todo} | todo
+        found = []
         for path in todo:
             wait = waits.get(path)
             if wait is None:
@@ -760,12 +768,15 @@ class RunOwner:
                 if self._let_go(path):
                     drop.append(path)
             elif path not in self._answers:
-                yield wait
+                found.append(wait)
+        return found
 
     def _decide(self, wait: Wait) -> deciding.Decision:
         if isinstance(wait, ComputeWait):
-            self._count_lost(wait)
-        if not isinstance(wait, UpdateWait | SignalWait):
+            if self._losses != ():
+                self._count_lost(wait)
+            return deciding.decide(wait, self)
+        if not isinstance(wait, (UpdateWait, SignalWait)):
             return deciding.decide(wait, self)
         with (
             self._around.guarded()
@@ -813,13 +824,13 @@ class RunOwner:
                 self._answer_with(wait, event)
                 if isinstance(event, ActivityEnded) and self._let_go(path):
                     todo.drop.append(path)  # Its deadline has passed, or it waits in a queue.
-            case deciding.Begin(until):
+            case deciding.Begin():
                 assert isinstance(wait, ComputeWait)
                 self._claimed.pop(path, None)
                 self._attempts[path] = wait
                 todo.begin.append(wait)
-                if until is not None:
-                    todo.wake.append((path, until))
+                if decision.until is not None:
+                    todo.wake.append((path, decision.until))
             case deciding.Enqueue(until):
                 assert isinstance(wait, ComputeWait)
                 if path not in self._permits:
@@ -878,25 +889,28 @@ class RunOwner:
 
         Long ones are cut at 384 KiB; the rest follows when this part is committed.
         """
-        flight = self._flight
+        flight, is_behind = self._flight, self._is_behind()
+        if not (self._unsent or is_behind or replay.yielded > flight.yielded):
+            return None
         events: list[tuple[bytes, str | None]] = []
+        stored: list[bytes] = []
         size = 0
         for data, path in self._tail(replay):
             size += len(data) + EVENT_FRAME_BYTES
             if events and (size > SETTLE_BYTES_MAX or len(events) >= self._events_max):
                 break
             events.append((data, path))
+            stored.append(data)
             if path is not None:
                 del self._unsent[path]
-        if not events and not self._is_behind():
+        if not events and not is_behind:
             return None
         base = Position(replay.position + flight.length)
         tip = flight.tip(self.chain)
         flight.take_off(events, tip)
-        caught_up = self._is_behind() and flight.yielded == replay.yielded
+        caught_up = is_behind and flight.yielded == replay.yielded
         if caught_up:
             self._caught_up = self.run.behind
-        stored = [data for data, _ in events]
         return Settle(self.run.id, self.run.epoch, base, tip, stored, caught_up)
 
     def _is_behind(self) -> bool:
@@ -914,7 +928,9 @@ class RunOwner:
             tail += [(data, None) for data in replay.outbox[self._flight.yielded :]]
         if self._takers and self._flight.answering:
             return tail
-        return tail + [(self._answers[path], path) for path in self._unsent]
+        for path in self._unsent:
+            tail.append((self._answers[path], path))
+        return tail
 
     # -------------------------------------------------------------- for decisions
     def now(self) -> Millis:
@@ -971,13 +987,16 @@ class RunOwner:
         """Return what the attempt that ``wait`` asks for may know about itself."""
         run, options = self.run, wait.effect.options
         path, before = options.outcome_of or (wait.path, 0)
-        attempt, last = before + wait.attempt, result_as(wait.last_heartbeat)
-        keys = again.keys_of(self._around.reader, run, path, self._known_as(path, wait.call, wait))
+        last = None if wait.last_heartbeat is None else result_as(wait.last_heartbeat)
+        keys = run.keys
+        if run.retried:
+            call = self._known_as(path, wait.call, wait)
+            keys = again.keys_of(self._around.reader, run, path, call)
         return ActivityContext(
             run.id,
             keys,
             path,
-            attempt,
+            before + wait.attempt,
             run.epoch,
             last,
             options.token,
@@ -1001,6 +1020,9 @@ class RunOwner:
 
     def _memory(self, wait: ComputeWait) -> Memory:
         """Return the parts of a step that are settled, also those from before a retry of the run."""
+        tries = wait.attempt - wait.lost - wait.forgiven
+        if not (wait.parts or self.run.retried):
+            return Memory(None, self.no_room(), tries)
         reader = self._around.reader
         known = {
             part: event
@@ -1011,10 +1033,12 @@ class RunOwner:
             known[part] = runs.event(reader, self.run, position)
         if self.opened is not None:
             known = {part: self.opened.event(data) for part, data in known.items()}
-        return Memory(known, self.no_room(), wait.attempt - wait.lost - wait.forgiven)
+        return Memory(known, self.no_room(), tries)
 
     def answered(self, path: str, call: bytes) -> Event | None:
         """Return how the step was answered before the run was retried; None if that does not hold."""
+        if not self.run.retried:
+            return None
         call = self._known_as(
             path, call, None if self.replay is None else self.replay.waits.get(path)
         )

@@ -106,6 +106,8 @@ class SetAside:
 
 Decision: TypeAlias = Settle | Begin | Enqueue | Stop | Later | SetAside
 
+BEGIN: Final = Begin()
+
 OWNERS_MAX: Final = 5
 """How many owners in a row a step may lose; it may well be what ends them."""
 
@@ -199,11 +201,11 @@ def _compute(wait: ComputeWait, facts: Facts) -> Decision:
     if known is not None:
         return Settle(known)
     options = wait.effect.options
-    now = facts.now()
     under_way = facts.under_way(wait.path)
     if wait.cancelling:
         return Stop(cut=options.undo is None) if under_way else Settle(cancelled(wait))
     if options.deadline is not None:
+        now = facts.now()
         if wait.due is None:
             return _timer(wait.path, due_after(options.deadline, now))
         if now >= wait.due:
@@ -213,7 +215,7 @@ def _compute(wait: ComputeWait, facts: Facts) -> Decision:
             )
     if under_way:
         return Later(wait.due)
-    if wait.not_before is not None and now < wait.not_before:
+    if wait.not_before is not None and facts.now() < wait.not_before:
         soon = wait.not_before
         return Later(soon if wait.due is None else min(soon, wait.due))
     limited = facts.is_limited(wait)
@@ -225,7 +227,7 @@ def _compute(wait: ComputeWait, facts: Facts) -> Decision:
     if options.once and not facts.claimed_here(wait.path):
         why = "its owner was lost while it ran, and it may be attempted once only"
         return Settle(attempted(wait, WorkflowFailed("Interrupted", why), facts))
-    return Begin(wait.due)
+    return BEGIN if wait.due is None else Begin(wait.due)
 
 
 def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = ()) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.replay.history import chained, in_history, is_beside
+from raftoral.replay.history import chained, is_beside
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,8 +45,11 @@ class InFlight:
     def take_off(self, events: Sequence[tuple[bytes, str | None]], tip: bytes) -> None:
         """Add proposed events behind ``tip``, each with the path that it answers, None if yielded."""
         self._events += events
-        self.yielded += sum(path is None for _, path in events)
-        more = in_history(data for data, _ in events)
+        more = []
+        for data, path in events:
+            self.yielded += path is None
+            if not is_beside(data):
+                more.append(data)
         self.length += len(more)
         self._tip = chained(tip, more)
 

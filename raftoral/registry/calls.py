@@ -22,12 +22,12 @@ def obstacle(registry: Registry, call: Invocation) -> str:
         if call.unbound or call.activity in registry.activities:
             return "needs an object. Register its bound method: Registry(activities=[shop.price])"
         return "is not registered. Add it to the node's Registry"
-    return unbound(function, len(call.args), (name for name, _ in call.kwargs))
+    return unbound(function, len(call.args), dict(call.kwargs))
 
 
 def unbound(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
     """Return why a function takes no such arguments, like `obstacle`: ``count`` by position, and ``names``."""
-    check = _cached if isinstance(function, FunctionType | MethodType) else _unbound
+    check = _cached if isinstance(function, (FunctionType, MethodType)) else _unbound
     return check(function, count, tuple(names))
 
 

@@ -7,6 +7,7 @@ since one is resumed only for an event, and branches begin and end in the order 
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
@@ -165,7 +166,8 @@ class Advancing:
         """The branches that stand still because of a bug: in words, and as it was raised."""
         self.root = Branch(Scopes(), "")
         self.root.scopes.run_id = run_id
-        self.root.scopes.is_bug = self._is_bug
+        # By a weak reference: in a cycle, all of a run would wait for the collector.
+        self.root.scopes.is_bug = partial(_is_bug_in, weakref.ref(self))
         self._ahead = Outbox()
         self._lockstep = lockstep
         self._observe = observe
@@ -266,14 +268,15 @@ class Advancing:
             raise
         except (Exception, SystemExit, GeneratorExit, Cancelled) as failure:
             # Nothing that a workflow raises may leave the node's loop.
-            if self._is_bug(failure):
+            if self.is_bug(failure):
                 self._stand_still(branch, failure)
             else:
                 self._finish(branch, None, failure)
         finally:
             current_scopes.reset(token)
 
-    def _is_bug(self, error: BaseException) -> bool:
+    def is_bug(self, error: BaseException) -> bool:
+        """Return whether the code did not mean to raise ``error``."""
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def _stand_still(self, branch: Branch, error: BaseException) -> None:
@@ -342,6 +345,8 @@ class Advancing:
     # -------------------------------------------------------------- what is yielded
     def _take(self, branch: Branch, effect: object) -> object:
         """Note what was yielded; return the answer if it is known, else block the branch."""
+        if type(effect) is Compute:  # The most common one first.
+            return self._block(branch, effect)
         match effect:
             case Checkpoint():
                 return self._open_cell(branch, effect)
@@ -363,11 +368,11 @@ class Advancing:
         """Take an effect that has to be waited for; a cancelled branch meets `Cancelled` here."""
         self._meet_cancelled(branch)
         match effect:
-            case Compute(key=key):
+            case Compute():
                 if effect.options.undo is not None and branch.scopes.undo is None:
                     raise UsageError(f"{effect!r} has a compensation, but no `Saga` is around it")
                 call = call_bytes(effect, self.rules)
-                path = self._path(branch, key, "compute")
+                path = self._path(branch, effect.key, "compute")
                 sought = effect.options.outcome_of
                 parts = {} if sought is None else dict(self._doubted.get(sought[0], {}))
                 wait: Wait = ComputeWait(
@@ -746,6 +751,11 @@ class Advancing:
             branch = branch.caller  # What takes a step back is no code of the workflow.
         name, line = self.body.where(None if branch is None else branch.generator)
         return f"{name}:{line}" if line else name
+
+
+def _is_bug_in(replay: weakref.ref[Advancing], error: BaseException) -> bool:
+    advancing = replay()
+    return advancing is not None and advancing.is_bug(error)
 
 
 def _leave_alone(effect: TakenBack) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 from hashlib import blake2b
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.codec import (
@@ -388,6 +389,7 @@ _TAGS: Final[dict[type[Event], str]] = {
 _KINDS: Final = {tag: cast("Callable[..., Event]", kind) for kind, tag in _TAGS.items()}
 _FIELDS: Final = {tag: kind._fields for kind, tag in _TAGS.items()}
 _HEADS: Final = {kind: pack(tag) for kind, tag in _TAGS.items()}
+_PERHAPS_BESIDE: Final = (_HEADS[HeartbeatNoted], _HEADS[AttemptFailed])
 _NAMES: Final = {kind: ("kind", *kind._fields) for kind in _TAGS}
 
 
@@ -441,7 +443,7 @@ def without_secrets(data: bytes) -> bytes:
 
 def is_log(data: bytes) -> bool:
     """Return whether canonical bytes hold a `Logged`, without decoding them."""
-    return is_kind(data, Logged)
+    return data.startswith(_HEADS[Logged], 1)
 
 
 def too_long() -> Failure:
@@ -465,10 +467,10 @@ def is_beside(data: bytes) -> bool:
     These are heartbeats, and each failure of a step after the tenth whose number is not a power of
     two: so a step can be attempted ten thousand times. One that names parts to do again stands in it.
     """
+    if not data.startswith(_PERHAPS_BESIDE, 1):
+        return False
     if is_kind(data, HeartbeatNoted):
         return True
-    if not is_kind(data, AttemptFailed):
-        return False
     event = cast("AttemptFailed", decode(data))
     failures = event.attempt - event.lost
     return (
@@ -481,7 +483,7 @@ def is_beside(data: bytes) -> bool:
 
 def in_history(events: Iterable[bytes]) -> list[bytes]:
     """Return the events without those that stand beside the history."""
-    return [data for data in events if not is_beside(data)]
+    return [*filterfalse(is_beside, events)]
 
 
 def decode(data: bytes) -> Event:
@@ -489,9 +491,9 @@ def decode(data: bytes) -> Event:
     return _event(unpack_trusted(data), data)
 
 
-def _event(fields: Value, data: bytes) -> Event:
+def _event(fields: Any, data: bytes) -> Event:
     try:
-        kind, *rest = cast("list[Any]", fields)
+        kind, *rest = fields
         return _KINDS[kind](*rest)
     except (TypeError, KeyError, ValueError):
         raise CorruptionError(f"these bytes hold no event: {data[:40]!r}") from None
@@ -499,10 +501,10 @@ def _event(fields: Value, data: bytes) -> Event:
 
 def decode_for_replay(data: bytes) -> Event:
     """Return `decode`, but without the value of a `Remembered`: only an attempt needs that."""
-    if is_kind(data, Remembered):
+    if data.startswith(_HEADS[Remembered], 1):
         _, path, part, failures = unpack_first(data, 4)
         return Remembered(path, part, failures, None)
-    return decode(data)
+    return _event(unpack_trusted(data), data)
 
 
 PARTS_TO_REDO: Final = "raftoral.redo"
@@ -541,13 +543,13 @@ def take(data: bytes) -> Event:
     Its fields are checked too, since a replay, which reads only what a group has taken, trusts them.
     Raises `ReleaseTooOld` for an event that has a tag or a field more than this release knows.
     """
-    fields = unpack(data)
-    match fields:
-        case [str(tag), *rest] if tag not in _KINDS or len(rest) > len(_FIELDS[tag]):
-            raise ReleaseTooOld(f"the event `{tag:.40}`, or a new field of it")
+    fields: Any = unpack(data)
+    tag = fields[0] if isinstance(fields, list) and fields else None
+    if isinstance(tag, str) and (tag not in _KINDS or len(fields) > len(_FIELDS[tag]) + 1):
+        raise ReleaseTooOld(f"the event `{tag:.40}`, or a new field of it")
     event = _event(fields, data)
     check(event)
-    if len(trimmed(event)) != len(cast("list[Value]", fields)) - 1:
+    if len(trimmed(event)) != len(fields) - 1:
         raise CorruptionError(f"this {type(event).__name__} holds a default that is left out")
     return event
 
@@ -569,9 +571,15 @@ def _fits_sealed(event: Event) -> bool:
 
 
 def _fits(event: Event) -> bool:
+    if type(event) is ActivityEnded:  # The most common one: a pattern takes three times as long.
+        path, call, ok, value, attempts = event
+        return (
+            isinstance(path, str)
+            and isinstance(call, bytes)
+            and isinstance(attempts, int)
+            and (ok is True or (ok is False and _is_failure(value)))
+        )
     match event:
-        case ActivityEnded(str(), bytes(), bool(ok), value, int()):  # The most common first.
-            return ok or _is_failure(value)
         case RunStarted(str(), int(), str(), _, int(), str(), int(), rules):
             return is_known(rules)
         case (

@@ -148,7 +148,7 @@ class Replay(Advancing):
     @property
     def yielded(self) -> int:
         """How many events `outbox` holds."""
-        return len(self._ahead)
+        return len(self._ahead.entries)
 
     @property
     def waiting(self) -> Wait | None:
@@ -353,7 +353,7 @@ class Replay(Advancing):
         self._ahead.passed(data)
         if branch.caller is not None:
             self.run_ahead()  # It goes on beside its caller, as what arrives does.
-        if self._only_noted(event, wait):
+        if type(event) is not ActivityEnded and self._only_noted(event, wait):
             self.changed[path] = None
             if isinstance(event, AttemptFailed) and event.attempt - event.lost >= PATIENCE:
                 self._lose_patience(branch)
@@ -373,9 +373,10 @@ class Replay(Advancing):
 
     def _fits(self, event: Any, wait: Wait) -> bool:
         """Return whether this kind of answer belongs to what is waited for."""
+        if type(event) is ActivityEnded and type(wait) is ComputeWait:
+            call = event.call
+            return call == wait.call or is_same_call(wait.effect, wait.call, call, self.rules)
         match event, wait:
-            case ActivityEnded(_, call), ComputeWait():
-                return call == wait.call or is_same_call(wait.effect, wait.call, call, self.rules)
             case (
                 (AttemptFailed() | AttemptClaimed() | Remembered(), ComputeWait())
                 | (TimerStarted() | TimerFired(), TimerWait() | SignalWait())

@@ -31,7 +31,7 @@ class Outbox:
     """The yielded events that the history lacks, in their order; and how long the history is."""
 
     __slots__ = (
-        "_entries", "_lines", "_pushed", "_recorded", "_sequence", "_sources", "heard", "position", "size",
+        "_lines", "_pushed", "_recorded", "_sequence", "_sources", "entries", "heard", "position", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Outbox:
         self.heard = Position(0)
         """Where the last event stands that the code did not yield: it runs because of that one."""
         self.size = 0
-        self._entries: dict[int, bytes] = {}
+        self.entries: dict[int, bytes] = {}
         self._lines: dict[int, str] = {}
         self._sources: dict[int, object] = {}
         """What each event was made of."""
@@ -49,11 +49,11 @@ class Outbox:
 
     def __len__(self) -> int:
         """Return how many yielded events the history lacks."""
-        return len(self._entries)
+        return len(self.entries)
 
     def events(self) -> list[bytes]:
         """Return the yielded events that the history lacks, the oldest first."""
-        return list(self._entries.values())
+        return list(self.entries.values())
 
     def stream(self, history: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the events that `put` has not met meanwhile: the caller has to take those."""
@@ -76,7 +76,7 @@ class Outbox:
         """Refuse, with ``HistoryTooLong``, to run ahead beyond what a history may hold."""
         # Two events are left: for `HistoryFull`, and for the end.
         if (
-            self.position + len(self._entries) >= 2 * HISTORY_EVENTS_MAX - 2
+            self.position + len(self.entries) >= 2 * HISTORY_EVENTS_MAX - 2
             or self.size + size > 2 * HISTORY_BYTES_MAX
         ):
             raise as_error(too_long())
@@ -89,14 +89,14 @@ class Outbox:
         ``line`` says where the code stands, for the report of a divergence.
         """
         self.size += len(data)
-        if not self._entries and self._pushed is None:
+        if not self.entries and self._pushed is None:
             recorded = next(self._recorded, None)
             if recorded == data:
                 self.position = Position(self.position + 1)
                 return True
             self._pushed = recorded
         number = self._sequence = self._sequence + 1
-        self._entries[number] = data
+        self.entries[number] = data
         self._lines[number], self._sources[number] = line(), source
         branch.outbox.append(number)
         return False
@@ -106,16 +106,16 @@ class Outbox:
 
         Without a branch, that of all branches.
         """
-        numbers = iter(self._entries) if branch is None else iter(branch.outbox)
+        numbers = iter(self.entries) if branch is None else iter(branch.outbox)
         number = next(numbers, None)
-        return None if number is None else (self._entries[number], self._lines[number])
+        return None if number is None else (self.entries[number], self._lines[number])
 
     def repeats(self, branch: Branch | None, data: bytes, rules: Rules) -> bool:
         """Return whether ``data`` is the record of the `oldest` event."""
-        number = next(iter(self._entries if branch is None else branch.outbox), None)
+        number = next(iter(self.entries if branch is None else branch.outbox), None)
         if number is None:
             return False
-        known = self._entries[number]
+        known = self.entries[number]
         return (
             known == data
             or _same_failure(known, data)
@@ -127,19 +127,19 @@ class Outbox:
         if not self.repeats(branch, data, rules):
             return False
         number = branch.outbox.popleft()
-        del self._entries[number], self._lines[number], self._sources[number]
+        del self.entries[number], self._lines[number], self._sources[number]
         self.position = Position(self.position + 1)
         return True
 
     def withdraw(self, branch: Branch) -> None:
         """Forget the newest event of ``branch`` that the history lacks: it is not to come."""
         number = branch.outbox.pop()
-        self.size -= len(self._entries.pop(number))
+        self.size -= len(self.entries.pop(number))
         del self._lines[number], self._sources[number]
 
     def clear(self) -> None:
         """Forget everything yielded: the run is over by other means."""
-        self._entries.clear()
+        self.entries.clear()
         self._lines.clear()
         self._sources.clear()
 

@@ -264,7 +264,7 @@ def invocation_of(
     fn: Callable[..., Any] | str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Invocation:
     """Return what a `Compute` of this function asks for; `UsageError` for one without a name."""
-    named = tuple(sorted(kwargs.items()))
+    named = tuple(sorted(kwargs.items())) if kwargs else ()
     if isinstance(fn, str):
         return Invocation(fn, args, named, None)
     if type(fn) is MethodType:

@@ -61,6 +61,9 @@ class Options:
     place: Place | None = None
 
 
+_NO_OPTIONS: Final = Options()
+
+
 class Compute(Effect[T]):
     """Have the owner run an activity once; every node is answered with the recorded result.
 
@@ -96,7 +99,7 @@ class Compute(Effect[T]):
     ) -> None:
         self.key = None if key is None else check_key(key)
         self.call = invocation_of(fn, args, kwargs)
-        self.options = Options()
+        self.options = _NO_OPTIONS
 
     def retry(
         self,

@@ -14,12 +14,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections import deque
 from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import Context
 from copy import deepcopy
 from functools import partial
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.owner import deciding
@@ -31,6 +30,7 @@ from raftoral.replay.failures import as_error, raised
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import visible
 from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.crossing import Crossing
 from raftoral.runtime.execution.tally import Tally
 from raftoral.runtime.execution.threads import Threads, is_due_to_exit
 from raftoral.runtime.execution.workers import Job, Workers, request_of
@@ -170,11 +170,11 @@ class Attempts:
     ) -> None:
         """Called in the node's loop, where all methods belong."""
         self._registry = registry
-        self._loop = asyncio.get_running_loop()
-        self._there = _Crossing(application, self._begin_all)
-        self._back = _Crossing(self._loop, self._end_all)
-        self._parts = _Crossing(self._loop, self._settle_all)
-        self._left = _Crossing(self._loop, _call_all)
+        self.loop = asyncio.get_running_loop()
+        self._there = Crossing(application, self._begin_all)
+        self._back = Crossing(self.loop, self._end_all)
+        self._parts = Crossing(self.loop, self._settle_all)
+        self._left = Crossing(self.loop, _call_all)
         self._threads = Threads(threads)
         self._workers = Workers(processes)
         self._interrupts = False
@@ -182,7 +182,7 @@ class Attempts:
 
     def clock(self) -> float:
         """Return the monotonic seconds that limits are counted in."""
-        return self._loop.time()
+        return self.loop.time()
 
     def function_of(self, activity: str) -> Callable[..., Any] | None:
         """Return the function that is registered under a name."""
@@ -225,7 +225,7 @@ class Attempts:
         else:
             if effect.options.within is not None or effect.options.heartbeat is not None:
                 # In a later turn: if it is late by now, its owner does not know of it yet.
-                attempt.timer = self._loop.call_soon(self._watch, attempt)
+                attempt.timer = self.loop.call_soon(self._watch, attempt)
         return attempt
 
     def _begin(self, attempt: Attempt, parts: Parts) -> None:
@@ -243,8 +243,9 @@ class Attempts:
         if django_support.in_use():
             attempt.call = django_support.like_a_request(attempt.call)
         attempt.variables.run(attempt_context.set, attempt.context)
-        if inspect.iscoroutinefunction(function):
-            self._to_application(attempt)
+        if _is_async(function):
+            if not self._there.send_after_turn(attempt, self.loop):
+                self._back.send((attempt, None))
         else:
             run = attempt.variables.run
             attempt.thread = self._threads.submit(call.activity, run, self._in_thread, attempt)
@@ -255,7 +256,7 @@ class Attempts:
         request = request_of(function, call, context, typed=call.function is not None)
 
         def begun() -> None:
-            attempt.begun_at = self._loop.time()
+            attempt.begun_at = self.loop.time()
 
         def done(ok: bool, value: Value) -> None:
             error = as_error(cast("Failure", value)[:3]) if job.trace else None
@@ -297,7 +298,7 @@ class Attempts:
     def _in_thread(self, attempt: Attempt) -> None:
         """Run a plain activity; what no future can carry becomes a failure of that name."""
         assert attempt.call is not None
-        attempt.begun_at = self._loop.time()
+        attempt.begun_at = self.loop.time()
         try:
             result = attempt.call()
             if inspect.isawaitable(result):
@@ -311,6 +312,7 @@ class Attempts:
         except BaseException as error:
             outcome = _failed(attempt, error)
         self._back.send((attempt, outcome))
+        del outcome  # The traceback of its error holds this frame.
         self._leave(attempt)
 
     def _task_left(self, attempt: Attempt, _task: asyncio.Task[None]) -> None:
@@ -329,6 +331,7 @@ class Attempts:
 
     def _begin_all(self, attempts: Sequence[Attempt]) -> None:
         """In the application's loop: begin those attempts, stop those that are given up."""
+        loop = self._there.loop
         for attempt in attempts:
             if attempt.task is not None:
                 attempt.task.cancel()
@@ -337,15 +340,14 @@ class Attempts:
                 self._leave(attempt)
             else:
                 work = self._on_application(attempt)
-                attempt.task = asyncio.get_running_loop().create_task(
-                    work, context=attempt.variables
-                )
-                attempt.task.add_done_callback(partial(self._task_left, attempt))
+                attempt.task = loop.create_task(work, context=attempt.variables)
+                if attempt.gone is not None:
+                    attempt.task.add_done_callback(partial(self._task_left, attempt))
 
     async def _on_application(self, attempt: Attempt) -> None:
         """Await an async activity; its `sys.exit` must not stop the application's loop."""
         assert attempt.call is not None
-        attempt.begun_at = attempt.begun_at or self._loop.time()
+        attempt.begun_at = attempt.begun_at or self.loop.time()
         outcome: Outcome | None = None
         try:
             result = await attempt.call()
@@ -364,24 +366,25 @@ class Attempts:
             outcome = _failed(attempt, error)
         finally:
             self._back.send((attempt, outcome))
+            del outcome  # The traceback of its error holds this frame.
 
     # -------------------------------------------------------------- back in the node's loop
     def _end_all(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
         """Report all attempts that ended since the last turn."""
         by_owner: dict[Done, list[tuple[Attempt, Outcome | None]]] = {}
+        now = self.loop.time()
         for attempt, outcome in ended:
             if not attempt.over:
                 stops = self._interrupts or attempt.cut_short
                 if stops and outcome is not None and not outcome.ok:
                     outcome = None  # It failed because this node stops, as far as anybody knows.
-                if outcome is not None and is_due_to_exit(outcome.error):
+                if outcome is not None and not outcome.ok and is_due_to_exit(outcome.error):
                     attempt.refusal, outcome = _exit_refusal(attempt, outcome), None
                 if outcome is not None and not outcome.ok and attempt.context.memory.unreadable:
                     attempt.refusal, outcome = _unreadable_refusal(attempt), None
                 if outcome is not None and not outcome.ok and outcome.value != deciding.STOPPED:
                     report(attempt, outcome)
                     self.tally.failed(attempt.effect.call.activity, as_error(outcome.value).name)
-                now = self._loop.time()
                 self.tally.attempts[attempt.effect.call.activity].add(
                     now - (attempt.begun_at or now)
                 )
@@ -399,6 +402,9 @@ class Attempts:
         attempt.over = True
         attempt.context.pulse.cancelled = True
         attempt.cancel_parts()
+        memory = attempt.context.memory
+        if memory.settle is not None:
+            memory.settle = _too_late  # It held the attempt, in a cycle.
         if attempt.timer is not None:
             attempt.timer.cancel()
         if attempt.job is not None:
@@ -407,7 +413,7 @@ class Attempts:
 
     def _watch(self, attempt: Attempt) -> None:
         """Fail an attempt whose time is up; else look again when it may be."""
-        options, now = attempt.effect.options, self._loop.time()
+        options, now = attempt.effect.options, self.loop.time()
         begun = now if attempt.begun_at is None else attempt.begun_at
         soonest = None
         for limit, since, name in (
@@ -423,7 +429,7 @@ class Attempts:
                 return
             soonest = left if soonest is None else min(soonest, left)
         assert soonest is not None, "an attempt without limits is not watched"
-        attempt.timer = self._loop.call_later(soonest, self._watch, attempt)
+        attempt.timer = self.loop.call_later(soonest, self._watch, attempt)
 
     def stop(self, attempt: Attempt) -> None:
         """Ask an attempt to end, and wait for its outcome for the grace time at most."""
@@ -433,7 +439,7 @@ class Attempts:
         attempt.context.pulse.cancelled = True
         if attempt.timer is not None:
             attempt.timer.cancel()
-        attempt.timer = self._loop.call_later(GRACE_S, self._back.send, (attempt, CANCELLED))
+        attempt.timer = self.loop.call_later(GRACE_S, self._back.send, (attempt, CANCELLED))
         if attempt.job is not None:
             self._workers.ask_to_end(attempt.job)
         elif attempt.thread is not None and attempt.thread.cancel():
@@ -478,37 +484,17 @@ class Attempts:
         self._workers.close()
 
 
-class _Crossing:
-    """Hands things from any thread to one loop, all of one turn together."""
+def _too_late(_part: str, _value: Value) -> Future[None]:
+    """Settle no part: the attempt is over."""
+    future: Future[None] = Future()
+    future.cancel()
+    return future
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, receive: Callable[[Sequence[Any]], None]
-    ) -> None:
-        self._loop = loop
-        self._receive = receive
-        self._things: deque[Any] = deque()
-        self._woken = False
-        self._context = Context()
-        """Not that of the sender: the node and the next attempt must not inherit the run or the span of an attempt."""
 
-    def send(self, thing: Any) -> bool:
-        """Hand ``thing`` over; False if the loop is closed."""
-        self._things.append(thing)
-        if not self._woken:
-            self._woken = True
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._turn, context=self._context)
-        return not self._loop.is_closed()
-
-    def _turn(self) -> None:
-        # In this order: what comes after the last look wakes the loop again.
-        self._woken = False
-        things = []
-        with suppress(IndexError):
-            while True:
-                things.append(self._things.popleft())
-        if things:
-            self._receive(things)
+def _is_async(function: Callable[..., Any]) -> bool:
+    if type(function) is FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True
+    return inspect.iscoroutinefunction(function)
 
 
 def _call_all(them: Sequence[Callable[[], None]]) -> None:
@@ -520,7 +506,7 @@ def _copied(
     args: tuple[Any, ...], kwargs: Sequence[tuple[str, Any]]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return copies of the arguments; immutable ones are not copied."""
-    if not kwargs and all(type(arg) in _UNCHANGEABLE for arg in args):
+    if not kwargs and _UNCHANGEABLE.issuperset(map(type, args)):
         return args, {}
     return deepcopy((args, dict(kwargs)))
 

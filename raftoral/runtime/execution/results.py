@@ -62,7 +62,7 @@ class NodeResults(PlainResults):
     def __init__(self, live: Live, wait: ComputeWait, loader: Loader, attempts: Attempts) -> None:
         self.incarnation = str(live.core.run.started_at)
         self._live, self._wait, self._loader, self._vault = live, wait, loader, live.vault
-        self._attempts, self._loop = attempts, asyncio.get_running_loop()
+        self._attempts, self._loop = attempts, attempts.loop
 
     def is_awaited(self) -> bool:
         """See `ResultAccess`."""

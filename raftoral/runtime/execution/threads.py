@@ -145,7 +145,7 @@ def is_exiting() -> bool:
 
 def is_due_to_exit(error: BaseException | None) -> bool:
     """Return whether the interpreter's exit may have caused an exception, or one that it wraps."""
-    pending = [error] if is_exiting() else []
+    pending: list[BaseException | None] = [error] if error is not None and is_exiting() else []
     seen: set[int] = set()
     while pending:
         each = pending.pop()
