@@ -570,14 +570,36 @@ class OwnSlots(Command):
 
 
 # ------------------------------------------------------------------ group 0
+REPLICAS: Final = 3
+"""The voters of an execution group, unless the cluster has another number."""
+
+
 @command
 class FormCluster(Command):
-    """The first command of a cluster: its id, its fixed number of execution groups, and its format."""
+    """The first command of a cluster: its id, its fixed number of execution groups, its format and replicas."""
 
     tag = "form"
     cluster: str
     groups: int
     format: int = OLDEST
+    replicas: int = REPLICAS
+
+
+@command
+class SetReplicas(Command):
+    """Each execution group is to have this many voters; the planner adds or drops them."""
+
+    tag = "replicas"
+    replicas: int
+
+
+@command
+class Promoted(Command):
+    """The node that was added to a group has caught up and votes, so the next group may grow."""
+
+    tag = "promoted"
+    group: GroupId
+    node: NodeId
 
 
 @command
@@ -641,7 +663,10 @@ class Placed(Command):
 
 @command
 class MoveMember(Command):
-    """``out`` gives its place in a group to ``into``, so that places are spread evenly."""
+    """``out`` gives its place in a group to ``into``, so that places are spread evenly.
+
+    With `NOBODY` for one of them, the group grows or shrinks towards the cluster's number of replicas.
+    """
 
     tag = "movemember"
     group: GroupId
@@ -849,6 +874,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
+    SetReplicas, Promoted,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, RollBack, AddToken, Revoke, CountRuns,
     KeepOwners, By, Legacy, Retain,
     Grant, ReportKeys, UseCodec,

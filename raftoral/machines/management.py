@@ -4,6 +4,7 @@ It never sees the state of a run. `apply` is total: a bad command is a refusal. 
 ``n/<id>`` nodes, ``q/<id>`` those of them that are to leave, ``x/<id>`` nodes that are gone,
 ``j/<nonce>`` joins, ``g/<id>`` the members that a group is meant to have, ``a/<id>`` those that it
 had when it last told, ``o/<id>`` nodes that were moved out of it and may still have its data,
+``i/<id>`` the node that it grows by, until that votes, ``R`` the number of replicas, if it is not three,
 ``l/<id>`` nodes in memory that learn it, ``d/...`` definitions, ``c`` clock, ``f`` the
 format, if it is not the first, ``K`` the mark of the codec, if values are encrypted.
 
@@ -17,6 +18,7 @@ has it any more, it is forgotten (`ForgetNode`). Its id stays known as gone, and
 
 A node that stays may be moved out of a group (`MoveMember`), for balance. It removes its data once the
 group has told that it is out, and says so (`Closed`); until then it cannot come back to the group.
+The same moves take the groups to another number of replicas (`SetReplicas`), one member at a time.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST
-from raftoral.ids import MANAGEMENT, SLOTS, GroupId, Index, Millis, NodeId
+from raftoral.ids import MANAGEMENT, NOBODY, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import access, commands
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
@@ -42,10 +44,12 @@ if TYPE_CHECKING:
 
 GROUPS_MAX: Final = 256
 NAME_LENGTH_MAX: Final = 200
-GROUP_MEMBERS_MAX: Final = 3
+REPLICA_COUNTS: Final = (3, 5)
 MANAGEMENT_VOTERS_MAX: Final = 5
+"""As many as the largest execution group has, whatever the number of replicas is."""
 _CLUSTER, _CLOCK = b"C", b"c"
 FORMAT: Final = b"f"
+REPLICAS: Final = b"R"
 
 Result: TypeAlias = "list[Any]"
 
@@ -113,6 +117,27 @@ def codec_mark(reader: Reader) -> bytes:
 def cluster_format(reader: Reader) -> int:
     """Return the format that the cluster's nodes write (`raftoral.formats`)."""
     return int.from_bytes(reader.get(FORMAT) or b"", "big") or OLDEST
+
+
+def replicas(reader: Reader) -> int:
+    """Return how many voters each execution group is to have."""
+    return int.from_bytes(reader.get(REPLICAS) or b"", "big") or commands.REPLICAS
+
+
+def size_kept(reader: Reader, group: GroupId) -> int:
+    """Return up to how many members the free places of a group are filled at once: as many as it has had.
+
+    Growth beyond that is the planner's, which copies few groups at a time.
+    """
+    wanted = replicas(reader)
+    if wanted == commands.REPLICAS:
+        return wanted
+    return min(wanted, max(commands.REPLICAS, len(voters_told(reader, group))))
+
+
+def incoming(reader: Reader, group: GroupId) -> NodeId:
+    """Return the node that a group grows by and that does not vote yet; `NOBODY` if there is none."""
+    return next(iter(_members_of(reader, b"i/", group)), NOBODY)
 
 
 def nodes(reader: Reader) -> Iterator[Node]:
@@ -273,14 +298,17 @@ def filled(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[Nod
 
 
 def _filled(
-    reader: Reader, meant: dict[GroupId, list[NodeId]], candidates: Sequence[NodeId]
+    reader: Reader, meant: dict[GroupId, list[NodeId]], candidates: Sequence[NodeId], size: int = 0
 ) -> dict[GroupId, list[NodeId]]:
-    """Give free places to ``candidates``: the fewest places first, then the lowest id."""
+    """Give free places to ``candidates``: the fewest places first, then the lowest id.
+
+    Groups are filled up to ``size``, by default up to `size_kept`.
+    """
     load = Counter(each for members in meant.values() for each in members)
     filled = {}
     for group, members in meant.items():
         filled[group] = members = list(members)
-        while len(members) < GROUP_MEMBERS_MAX:
+        while len(members) < (size or size_kept(reader, group)):
             free = [
                 each
                 for each in candidates
@@ -322,8 +350,15 @@ class Management:
         txn.put(_CLOCK, now.to_bytes(8, "big"))
         try:
             match commands.decode(command):
-                case commands.FormCluster(name, count, number):
-                    return _form(txn, name, count, number)
+                case commands.FormCluster() as form:
+                    return _form(txn, form)
+                case commands.SetReplicas(count):
+                    _put_replicas(txn, count)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.Promoted(group, node_id):
+                    if incoming(txn, group) == node_id:
+                        txn.delete(b"i/" + group.to_bytes(4, "big"))
+                    return ["ok"], ()
                 case commands.UseFormat() as use:
                     return _use_format(txn, use)
                 case commands.AddNode() as add:
@@ -388,7 +423,8 @@ class Management:
         return Millis(int.from_bytes(reader.get(_CLOCK) or b"", "big"))
 
 
-def _form(txn: Transaction, name: str, count: int, number: int) -> tuple[Result, Sequence[Event]]:
+def _form(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
+    name, count = form.cluster, form.groups
     formed = cluster(txn)
     if formed is not None:
         if formed[1] == count:
@@ -399,11 +435,29 @@ def _form(txn: Transaction, name: str, count: int, number: int) -> tuple[Result,
         )
     if not 1 <= count <= GROUPS_MAX:
         raise UsageError(f"a cluster has 1 to {GROUPS_MAX} execution groups, not {count}")
-    _put_format(txn, number)
+    check_replicas(form.replicas)
+    _put_format(txn, form.format)
+    _put_replicas(txn, form.replicas)
     txn.put(_CLUSTER, pack_record([name, count]))
     for group in range(1, count + 1):
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record([]))
     return ["ok", name], (TopologyChanged(),)
+
+
+def check_replicas(count: object) -> None:
+    """Raise `UsageError` unless a cluster can have this number of replicas."""
+    if not isinstance(count, int) or count not in REPLICA_COUNTS:
+        raise UsageError(
+            f"replicas is 3, which survives one failure, or 5, which survives two; not {count!r:.40}"
+        )
+
+
+def _put_replicas(txn: Transaction, count: int) -> None:
+    check_replicas(count)
+    if count != commands.REPLICAS:
+        txn.put(REPLICAS, bytes([count]))
+    elif txn.get(REPLICAS):
+        txn.delete(REPLICAS)
 
 
 def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, Sequence[Event]]:
@@ -475,7 +529,7 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
     if learns:
         _let_learn(txn, new)
     else:
-        _put_groups(txn, _filled(txn, groups(txn), [new]))
+        _put_groups(txn, _filled(txn, groups(txn), [new], replicas(txn)))
     return ["ok", new], (TopologyChanged(),)
 
 
@@ -497,7 +551,7 @@ def _let_learn(txn: Transaction, new: NodeId) -> None:
     It gets the share that it would have if all nodes had equally many places.
     """
     learning = {group: learners(txn).get(group, []) for group in groups(txn)}
-    share = -(-GROUP_MEMBERS_MAX * len(learning) // len(staying(txn)))
+    share = -(-replicas(txn) * len(learning) // len(staying(txn)))
     for group in sorted(learning, key=lambda each: (len(learning[each]), each))[:share]:
         txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*learning[group], new]))
 
@@ -518,6 +572,8 @@ def _put_groups(txn: Transaction, meant: dict[GroupId, list[NodeId]]) -> None:
     for group, members in meant.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
         _put_moved_out(txn, group, [each for each in moved_out(txn, group) if each not in members])
+        if incoming(txn, group) not in (NOBODY, *members):
+            txn.delete(b"i/" + group.to_bytes(4, "big"))
 
 
 def _put_moved_out(txn: Transaction, group: GroupId, out: list[NodeId]) -> None:
@@ -563,11 +619,27 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
         and may_enter(txn, move.group, move.into)
     )
     changes = move.group not in resting(txn) and move.into not in moved_out(txn, move.group)
-    if move.out not in members or not free or changes:
+    leaves = move.out in members if move.out else may_grow(txn, members)
+    enters = free if move.into else may_shrink(txn, members)
+    if not leaves or not enters or changes:
         return ["refused", "stale", f"group {move.group} has changed, or is changing"], ()
-    _put_groups(txn, {move.group: [*(each for each in members if each != move.out), move.into]})
-    _put_moved_out(txn, move.group, [*moved_out(txn, move.group), move.out])
+    after = [each for each in (*members, move.into) if each not in (move.out, NOBODY)]
+    _put_groups(txn, {move.group: after})
+    if move.out:
+        _put_moved_out(txn, move.group, [*moved_out(txn, move.group), move.out])
+    else:
+        txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
     return ["ok"], (TopologyChanged(),)
+
+
+def may_grow(reader: Reader, members: Collection[NodeId]) -> bool:
+    """Return whether a move may add a voter to these. The first three places are filled without one."""
+    return commands.REPLICAS <= len(members) < replicas(reader)
+
+
+def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
+    """Return whether a move may drop one of these voters."""
+    return len(members) > replicas(reader)
 
 
 def _close(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:

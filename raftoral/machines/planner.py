@@ -1,7 +1,8 @@
 """Which node gets which place next, so that groups are spread evenly over nodes and zones.
 
 Pure: group 0's leader asks it and proposes the one move that it names. The rules it keeps: nothing moves
-while a node leaves; few groups change at a time; no move lowers the number of zones that a group is in.
+while a node leaves; few groups change at a time; no move lowers the number of zones that a group is in,
+unless the group shrinks and has to lose one. Groups get the cluster's number of replicas before anything moves for balance.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftoral.ids import NOBODY
 from raftoral.machines import management
 from raftoral.machines.commands import MoveMember
 
@@ -31,12 +33,20 @@ class Plan:
     why: str
 
 
-def next_move(reader: Reader, heard: Collection[NodeId]) -> Plan:
-    """Return the next step towards equal places, given the nodes that were ``heard`` lately."""
+def next_move(
+    reader: Reader, heard: Collection[NodeId], up: Collection[NodeId] | None = None
+) -> Plan:
+    """Return the next step towards equal places, given the nodes that were ``heard`` lately.
+
+    ``up`` are those of them that respond now; by default all.
+    """
+    up = heard if up is None else up
     if leaving := management.leaving(reader):
         return Plan(None, f"nothing moves while node {leaving[0]} leaves")
     meant = management.groups(reader)
-    resting = management.resting(reader)
+    resting = [
+        each for each in management.resting(reader) if management.incoming(reader, each) not in up
+    ]
     changing = sorted(meant.keys() - {*resting})
     for group in changing:
         if (back := _taken_back(reader, group, meant[group], heard)) is not None:
@@ -44,7 +54,7 @@ def next_move(reader: Reader, heard: Collection[NodeId]) -> Plan:
     if len(changing) >= MOVES_MAX:
         return Plan(None, f"groups {_listed(changing)} are changing; others wait for them")
     board = _Board(reader, {group: meant[group] for group in resting}, places(reader, heard))
-    found = board.without_silent() or board.more_zones() or board.more_even()
+    found = board.resized(up) or board.without_silent() or board.more_zones() or board.more_even()
     return found or Plan(None, "the places are spread as evenly as they can be")
 
 
@@ -107,6 +117,27 @@ class _Board:
         self._zones = {node.id: node.zone for node in management.nodes(reader)}
         self._ranked = sorted(load, key=lambda node: (load[node], node))
 
+    def resized(self, up: Collection[NodeId]) -> Plan | None:
+        """Return a move that brings a group nearer to the cluster's number of replicas."""
+        for group, members in self._groups.items():
+            why = f"it has {len(members)} of {management.replicas(self._reader)} replicas"
+            if management.may_shrink(self._reader, members):
+                # A silent member first: dropping another one could leave the group without a spare voter.
+                *_, out = max(
+                    (each not in up, self._gain(group, each, NOBODY), self._load[each], each)
+                    for each in members
+                )
+                return Plan(MoveMember(group, out, NOBODY), why)
+            if management.may_grow(self._reader, members):
+                fit = [
+                    (-self._spread([*members, each]), self._load[each], each)
+                    for each in self._ranked
+                    if each in up and self._has_room(group, each)
+                ]
+                if fit:
+                    return Plan(MoveMember(group, NOBODY, min(fit)[-1]), why)
+        return None
+
     def without_silent(self) -> Plan | None:
         """Return a move that replaces a node that has been silent for long."""
         for group, members in self._groups.items():
@@ -147,12 +178,10 @@ class _Board:
         return None
 
     def _fits(self, group: GroupId, out: NodeId, into: NodeId) -> bool:
-        members = self._groups[group]
-        return (
-            out in members
-            and into not in members
-            and management.may_enter(self._reader, group, into)
-        )
+        return out in self._groups[group] and self._has_room(group, into)
+
+    def _has_room(self, group: GroupId, into: NodeId) -> bool:
+        return into not in self._groups[group] and management.may_enter(self._reader, group, into)
 
     def _gain(self, group: GroupId, out: NodeId, into: NodeId) -> int:
         """Return by how many zones a group would be in more."""

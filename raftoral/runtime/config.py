@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.deprecated import IgnoredOptions
 from raftoral.errors import UsageError
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
+from raftoral.machines.management import check_replicas
 from raftoral.runtime.settings import LISTEN, STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.security.tls import TlsFiles
 from raftoral.transport.addresses import ip_of, is_loopback, split_address
@@ -45,6 +46,7 @@ class NodeConfig(IgnoredOptions):
     ``remove_lost_after``, which should be the same on all nodes, one that is not heard for so long
     is removed from the cluster, if others can take all its places. Nodes of one ``zone`` may fail
     together, so each group is spread over as many zones as there are.
+    ``replicas`` is the number of voters of each execution group in a new cluster: 3, which None means too, or 5.
     With ``dev`` the code that is deployed here takes the place of other code under the same version.
     ``join`` may be the same on all nodes, and name this one too. With ``expect``, also the same on all, so
     many nodes found a cluster together if the seeds have none.
@@ -87,6 +89,7 @@ class NodeConfig(IgnoredOptions):
     encryption: str | Codec | None = None
     plain_cells: tuple[str, ...] = ()
     takeover_after: timedelta = timedelta(seconds=TAKEOVER_AFTER_S)
+    replicas: int | None = None
 
     @property
     def election_timeout_s(self) -> float:
@@ -131,6 +134,8 @@ class NodeConfig(IgnoredOptions):
             split_address(address)
         if self.groups is not None and not 1 <= self.groups <= 256:
             raise UsageError(f"--groups must be from 1 to 256, not {self.groups}")
+        if self.replicas is not None:
+            check_replicas(self.replicas)
         if self.expect is not None:
             self._check_founding(self.expect)
         if min(self.retention, self.id_retention) <= timedelta(0):

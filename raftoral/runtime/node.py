@@ -72,6 +72,8 @@ class Node(Calls):
       node. Empty for the first node, if it founds the cluster alone.
     - ``expect``: how many nodes found a cluster together, if those of ``join`` have none yet.
     - ``groups``: the number of execution groups; only for a new cluster.
+    - ``replicas``: the copies of each group in a new cluster: 3, or 5 to survive two failures. `set_replicas`
+      changes it later.
     - ``tls``: the folder that `raftoral certs issue` made for this node, or `TlsFiles`. Without it
       nodes use no encryption, and addresses beyond this machine need ``insecure=True``.
     - ``tls_mode``: ``accept``, ``prefer`` and ``require`` take a running cluster to TLS, in this order.
@@ -104,6 +106,7 @@ class Node(Calls):
         join: str | Sequence[str] = (),
         expect: int | None = None,
         groups: int | None = None,
+        replicas: int | None = None,
         name: str | None = None,
         http: str | None = None,
         insecure: bool = False,
@@ -140,6 +143,7 @@ class Node(Calls):
             join=(join,) if isinstance(join, str) else tuple(join),
             expect=expect,
             groups=groups,
+            replicas=replicas,
             name=name or "",
             insecure=insecure,
             tls=TlsFiles.of_folder(tls) if isinstance(tls, str | Path) else tls,

@@ -170,6 +170,12 @@ SETTINGS: Final = (
         "If the nodes of join have no cluster yet, found one with so many nodes.",
     ),
     Setting("groups", COUNT, None, "Execution groups of a new cluster, fixed then (32)."),
+    Setting(
+        "replicas",
+        COUNT,
+        None,
+        "Copies of each group in a new cluster: 3, or 5 to survive two failures. `raftoral replicas` changes it later.",
+    ),
     Setting("name", TEXT, None, "A name for people."),
     Setting(
         "zone",

@@ -67,6 +67,8 @@ EVERY: list[Command] = [
     commands.FillGroups([NodeId(1), NodeId(3)]),
     commands.Placed(GroupId(1), Index(9), [NodeId(1), NodeId(3)]),
     commands.MoveMember(GroupId(1), NodeId(1), NodeId(4)),
+    commands.SetReplicas(5),
+    commands.Promoted(GroupId(1), NodeId(4)),
     commands.Closed(GroupId(1), NodeId(1), Index(9)),
     commands.SetZone(NodeId(1), "rack-2"),
     commands.UseFormat(2, "0.3", [NodeId(1), NodeId(3)]),

@@ -12,7 +12,6 @@ from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, management
 from raftoral.machines.management import (
-    GROUP_MEMBERS_MAX,
     Deployed,
     Management,
     NodeForgotten,
@@ -156,7 +155,7 @@ def test_groups_are_filled_to_three() -> None:
     zero = Zero(groups=2)
     for number in range(1, 6):
         zero.add(f"n{number}")
-        filled = list(range(1, min(number, GROUP_MEMBERS_MAX) + 1))
+        filled = list(range(1, min(number, commands.REPLICAS) + 1))
         assert management.groups(zero.state) == {1: filled, 2: filled}
     assert management.management_voters(zero.state) == [1, 2, 3, 4, 5]
     zero.add("n6")
@@ -365,7 +364,7 @@ def test_whoever_comes_and_goes_the_topology_makes_sense(seed: int) -> None:
         assert bool(voters) == bool(stay)
         assert management.management_voters(state) == voters[:5]
         for members in management.groups(state).values():
-            assert len(members) == len(set(members)) <= GROUP_MEMBERS_MAX
+            assert len(members) == len(set(members)) <= commands.REPLICAS
             assert set(members) <= set(voters)
         for members in management.learners(state).values():
             assert members

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from raftoral.ids import GroupId, RunId
 from raftoral.machines import management, runs
-from raftoral.machines.commands import Settle
+from raftoral.machines.commands import REPLICAS, Settle
 from raftoral.machines.placement import slot_of
 from raftoral.replay.history import CellSet
 from raftoral.replay.history import encode as event_of
@@ -41,7 +41,7 @@ def show(nodes: int, groups: int | None, seed: int, say: Callable[[str], None]) 
     at least ``nodes / 5`` times as many bytes: 10 times with 50 nodes. Without ``groups`` there are just
     enough for two places a node.
     """
-    groups = groups or ceil(2 * nodes / management.GROUP_MEMBERS_MAX)
+    groups = groups or ceil(2 * nodes / REPLICAS)
     cluster = Topology(seed, groups=groups)
     cluster.grow(nodes)
     while not _is_even(cluster) and cluster.events.now < SPREADS_S:
@@ -54,7 +54,7 @@ def show(nodes: int, groups: int | None, seed: int, say: Callable[[str], None]) 
     if not places.keys() <= {2, 3}:
         return False
     few = _bytes_a_checkpoint(cluster)
-    with patch.object(management, "GROUP_MEMBERS_MAX", nodes):
+    with patch.object(management, "replicas", return_value=nodes):
         whole = Topology(seed, groups=1)
         whole.grow(nodes)
         many = _bytes_a_checkpoint(whole)

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, NodeId
 from raftoral.machines import management, planner, runs
-from raftoral.machines.commands import FillGroups, ForgetNode, Placed, RemoveNode
+from raftoral.machines.commands import FillGroups, ForgetNode, Placed, Promoted, RemoveNode
 from raftoral.raft.messages import ConfChange, ConfOp
 
 if TYPE_CHECKING:
@@ -107,6 +107,7 @@ class Members:
                 self._step(topology, group, members, learners)
             elif self._is_known(topology, group):
                 self._step(topology, group, members, learning.get(group, []))
+                self._report_promoted(topology, group)
                 self._spread_leaders(group, members, leaders.get(group, self._node))
 
     def _is_settled(
@@ -119,6 +120,7 @@ class Members:
             and conf.members() == {*management.staying(topology)}
             and not management.leaving(topology)
             and len(management.resting(topology)) == len(meant)
+            and not any(management.incoming(topology, group) for group in meant)
         )
 
     # -------------------------------------------------------------- one group
@@ -145,7 +147,7 @@ class Members:
         if self._promote(group, status, voters):
             return
         late = [each for each in voters if each not in status.conf.voters]
-        if group != MANAGEMENT and len(voters) < management.GROUP_MEMBERS_MAX:
+        if group != MANAGEMENT and len(voters) < management.size_kept(topology, group):
             # One of these takes the free place, at the latest when it has removed what it had.
             late += [each for each in management.may_vote(topology) if each not in voters]
         if any(self._silent_s(each) < GIVEN_UP_S for each in late):
@@ -264,10 +266,15 @@ class Members:
             self._steps.propose(MANAGEMENT, f"placed-{group}", command.encode())
         return False
 
+    def _report_promoted(self, topology: Reader, group: GroupId) -> None:
+        node = management.incoming(topology, group)
+        if node in self._host.groups[group].raw.conf.voters:
+            self._steps.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
+
     def _fill_groups(self, topology: Reader) -> None:
         """Give free places in groups to nodes that came, or came back, later."""
         meant = management.groups(topology)
-        if all(len(each) >= management.GROUP_MEMBERS_MAX for each in meant.values()):
+        if min(map(len, meant.values()), default=0) >= management.replicas(topology):
             return
         living = [each for each in management.staying(topology) if self._answers(each)]
         if management.filled(topology, living) != meant:
@@ -277,7 +284,8 @@ class Members:
         """Have a node give one of its places to another one that has fewer."""
         if self._now() < self._plan_at:
             return
-        plan = planner.next_move(topology, self.heard_lately(topology))
+        heard = self.heard_lately(topology)
+        plan = planner.next_move(topology, heard, [*filter(self._answers, heard)])
         if plan.move is None:
             self._plan_at = self._now() + PLAN_EVERY_S
         else:

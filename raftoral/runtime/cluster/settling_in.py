@@ -15,7 +15,7 @@ from raftoral.errors import Unavailable, UsageError
 from raftoral.formats import MIGRATED, NEWEST
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import management
-from raftoral.machines.commands import AddNode, FormCluster, MoveNode
+from raftoral.machines.commands import REPLICAS, AddNode, FormCluster, MoveNode
 from raftoral.runtime.cluster.joining import FOUNDER
 
 if TYPE_CHECKING:
@@ -45,7 +45,9 @@ async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -
         # A founder may have been stopped before its first commands were committed. Later it has
         # given some of its groups away, so their number says nothing any more.
         if management.cluster(host.groups[MANAGEMENT].state) is None:
-            await _insist(host, FormCluster(me.cluster, groups, NEWEST))
+            await _insist(
+                host, FormCluster(me.cluster, groups, NEWEST, config.replicas or REPLICAS)
+            )
         await _insist(host, _founding(me, config))
     if config.groups is not None:
         await _insist(host, FormCluster(me.cluster, config.groups))
@@ -63,14 +65,14 @@ def _founding(me: Identity, config: NodeConfig) -> AddNode:
 
 
 async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> None:
-    """Wait until ``expect`` nodes are in the cluster, and as many vote in each group here, or three.
+    """Wait until ``expect`` nodes are in the cluster, and as many vote in each group here, or all its replicas.
 
     A founder begins alone. What it acknowledged before would be on its disk only. Other voters are not
     waited for: one that joined and died at once would hold up all who join later.
     """
-    copies = min(expect, management.GROUP_MEMBERS_MAX)
     while True:
         zero = host.groups[MANAGEMENT]
+        copies = min(expect, management.replicas(zero.state))
         present = len(list(management.nodes(zero.state)))
         meant = {
             **management.groups(zero.state),

@@ -1,7 +1,7 @@
 """Lets new runs take the drafts of Python versions, once enough nodes have their code.
 
 Owns no state but what it asked last. The leader of group 0 asks all nodes each second while there is a draft. Two
-members of each group have to have the code, or its only one, so that a run can go on when its owner is lost.
+members of each group have to have the code, three with five replicas, so that a run survives as many failures as its group.
 """
 
 from __future__ import annotations
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 ASK_EVERY_TICKS: Final = 4
 """A second."""
-
-COPIES: Final = 2
 
 
 class Drafts:
@@ -67,10 +65,11 @@ class Drafts:
 
 
 def _is_enough(topology: Reader, able: Collection[NodeId]) -> bool:
-    """Tell whether two members of each group are among ``able``, or its only one."""
+    """Tell whether a majority of the replicas of each group is among ``able``, or all its members."""
+    copies = management.replicas(topology) // 2 + 1
     learning = management.learners(topology)
     for group, members in management.groups(topology).items():
         all_of_it = {*members, *learning.get(group, ())}
-        if len(all_of_it.intersection(able)) < min(COPIES, len(all_of_it)):
+        if len(all_of_it.intersection(able)) < min(copies, len(all_of_it)):
             return False
     return bool(able)
