@@ -11,7 +11,7 @@ from raftoral.codec import pack
 from raftoral.errors import InvalidInput, NodeStopped, WorkflowFailed
 from raftoral.machines.listing import Filter
 from raftoral.replay.effects import Queue, as_span
-from raftoral.replay.effects.queues import Place
+from raftoral.replay.effects.queues import Limits, Place
 from raftoral.runtime.base.backpressure import CONTROL, READ, WORK, Ticket, current_ticket
 from raftoral.runtime.operations import cluster, definitions, runs, schedules
 from raftoral.runtime.operations.arguments import checked
@@ -145,6 +145,8 @@ async def _start(e: Engine, op: runs.Start) -> str:
             place=op.queue and Place(op.queue, op.key, op.priority),
         )
 
+    if op.queue and op.queue_limits:
+        await e.services.queues.declare(op.queue, Limits.parse(op.queue_limits))
     if not op.single:
         return await start(op.input)
     # One object is the first argument, or its fields are the arguments. The second is usual for `.rwf`.

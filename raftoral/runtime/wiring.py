@@ -97,7 +97,7 @@ class Services:
         self.schedules = Schedules(
             self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
         )
-        self.queues = Queues(self.routing, unique)
+        self.queues = Queues(self.routing, unique, {each.name for each in loader.queues()})
         self.permits = Permits(self.routing, unique, wall)
         self.backups = Backups(self.routing, host, unique)
         self._resets = Resets(self.routing, host)

@@ -13,7 +13,7 @@ from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.views import QueueView
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.replay.effects import Queue
@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 class Queues:
     """The queues as one node can show and change them."""
 
-    def __init__(self, routing: Routing, unique: Callable[[], str]) -> None:
+    def __init__(self, routing: Routing, unique: Callable[[], str], own: Collection[str]) -> None:
+        """``own`` are the names of the queues that this node's registry declares."""
         self._routing = routing
+        self._own = own
+        self._declared: dict[str, Limits] = {}
         self._unique = unique
         routing.serve("queue.list", self._serve_list)
 
@@ -47,6 +50,17 @@ class Queues:
     async def _serve_list(self, groups: int | list[int]) -> Value:
         views = await self._of_node(self._routing.node, from_wire(groups))
         return [[*astuple(view)] for view in views]
+
+    async def declare(self, name: str, limits: Limits) -> None:
+        """Declare the queue of a start, unless the registry does. One without limits replaces none."""
+        if name in self._own or self._declared.get(name) == limits:
+            return
+        if limits != Limits() or not any(
+            each.name == name and each.declared for each in await self.all()
+        ):
+            command = PutQueue(name, *limits, declared=True)
+            await self._routing.propose(self._routing.group_of(name), command.encode())
+        self._declared[name] = limits
 
     async def set(self, queue: Queue, request: str | None = None) -> None:
         """Give a queue these limits; the same ``request`` does so once."""
