@@ -12,7 +12,9 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
+from raftoral.errors import NonDeterminismError
 from raftoral.replay.history import decode
+from raftoral.replay.interpreter import advance
 from raftoral.replay.packing import UnreadableValue
 from raftoral.replay.steps import (
     CLOSED,
@@ -61,7 +63,7 @@ class Divergence:
     """The first place at which code leaves a history.
 
     ``cause`` is ``inserted``, ``removed``, ``moved``, ``renamed``, ``arguments``, ``kind``,
-    ``returned`` or ``goes on``; ``words`` say it; ``differences`` are the values that differ.
+    ``returned``, ``goes on`` or ``unreadable``; ``words`` say it; ``differences`` are the values that differ.
     ``rows`` are the whole table, ``at`` the number of the row of the divergence, ``line`` the place in
     the code; ``ended`` says that the code came to its end, so that what is missing is gone.
     """
@@ -82,9 +84,12 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     """Return why the code does not repeat ``history``; None if it does, as far as that goes."""
     events = [decode(data) for data in history]
     try:
-        yielded, ended = yielded_steps(run_id, begin, history)
-    except UnreadableValue:
-        return None  # No step differs, and the error itself says what does.
+        advance(run_id, begin, history)
+    except UnreadableValue as error:
+        return Divergence("unreadable", str(error), (), (), 0, "", ended=False)
+    except NonDeterminismError:
+        pass  # The steps show more.
+    yielded, ended = yielded_steps(run_id, begin, history)
     return compare(recorded_steps(events), yielded, ended=ended)
 
 
@@ -289,6 +294,8 @@ def _table(
 
 def render(divergence: Divergence) -> list[str]:
     """Return the words, the differing values and the table around the divergence, as lines."""
+    if not divergence.rows:
+        return [divergence.words]
     first = max(0, divergence.at - AROUND)
     shown = divergence.rows[first : divergence.at + AROUND + 1]
     cells = [("#", "recorded", "  replayed now", "line")]

@@ -47,7 +47,7 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.packing import UnreadableValue, is_same_call
+from raftoral.replay.packing import is_same_call
 from raftoral.replay.text import short
 from raftoral.replay.waits import (
     CallbackWait,
@@ -242,8 +242,6 @@ class _Lookahead:
             while not self._replay.ended or self._replay.outbox:
                 if not (self._confirm() or self._answer() or self._arrive()):
                     break
-        except UnreadableValue:
-            raise
         except NonDeterminismError:
             pass  # What was recorded fits nothing that it asks for: there it stands.
         finally:

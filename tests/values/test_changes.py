@@ -164,8 +164,10 @@ def test_other_arguments_still_diverge(app, monkeypatch, rules, edit):
 def test_an_unsafe_change_is_named_by_the_replay_and_by_the_comparison(app, monkeypatch, field):
     """The run does not fail: the replay stops, so the run is parked until the code is corrected."""
     old, new = app(), app(*UNSAFE[field])
+    events = history(old, CURRENT, monkeypatch)
     with pytest.raises(NonDeterminismError, match=f"cannot be read: .*`{field}`"):
-        advance("run", begin_of(new.order), history(old, CURRENT, monkeypatch))
+        advance("run", begin_of(new.order), events)
+    assert f"`{field}`" in str(explain("run", begin_of(new.order), events))
     found = changed_models(python_definition(old.order), python_definition(new.order))
     assert [each.field for each in found if not each.safe] == [field]
 

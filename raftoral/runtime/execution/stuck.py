@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.replay.divergence import explain
 from raftoral.replay.failures import failure_of
+from raftoral.replay.packing import UnreadableValue
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,7 +53,7 @@ def in_short(
 def _explained(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> Divergence | None:
-    if len(history) > EXPLAINED_EVENTS_MAX:
+    if len(history) > EXPLAINED_EVENTS_MAX or isinstance(error, UnreadableValue):
         return None
     try:
         with watchdog:
