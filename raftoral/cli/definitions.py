@@ -6,10 +6,11 @@ import os
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from itertools import chain, groupby
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
+from raftoral.cli.canary import MaxFailed, MinRuns, Share  # noqa: TC001 - typer reads the annotations
 from raftoral.cli.candidates import Candidate, candidates_of, signed
 from raftoral.cli.options import (
     DEFAULT_URL,
@@ -18,6 +19,7 @@ from raftoral.cli.options import (
     Url,
     client_of_all,
     fail,
+    refuse,
     signature_of,
     tell,
 )
@@ -104,6 +106,9 @@ def deploy(
     sample: Annotated[
         bool, typer.Option("--sample", help="Replay one live run of each shape, not all of them.")
     ] = False,
+    percent: Share = 100,
+    max_failed: MaxFailed = None,
+    min_runs: MinRuns = None,
     note: Annotated[str, typer.Option("--note", help="Why; `raftoral versions` shows it.")] = "",
     sign: Sign = None,
     node: Url = DEFAULT_URL,
@@ -114,9 +119,13 @@ def deploy(
     Before that, the command runs the tests in the files, compares each workflow with the version that new
     runs take now, compares its activities with those of all nodes, and replays the live runs on it. Live
     runs stay on their version in any case. What is deployed already is left as it is. A Python version is a
-    draft until enough nodes have its code.
+    draft until enough nodes have its code. With --percent, new versions are canaries from the first moment.
     Exit code 0: done; 1: refused, nothing is changed; 5: no node answers that knows it, so repeat the command.
     """
+    if max_failed is not None and percent == 100:
+        refuse("--max-failed compares with the version before, so it needs --percent below 100")
+    if min_runs is not None and max_failed is None:
+        refuse("--min-runs belongs to a failure limit; give --max-failed too")
     candidates = candidates_of(files)
     signature = signature_of(sign, [each.definition for each in candidates]) or signed(files)
     from raftoral.cli import render
@@ -153,14 +162,17 @@ def deploy(
                 "until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none"
             )
         if confirm and new and not wrong and not dry_run:
-            typer.confirm("Deploy this?", abort=True, err=True)
+            share = f", for {percent} % of the new runs" * (percent < 100)
+            typer.confirm(f"Deploy this{share}?", abort=True, err=True)
         if not wrong and not dry_run:
             against = ["" if now is None else now.meaning_hash for now in current]
             old = [each for each in candidates if each not in new]
             against += ["" for _ in old]
-            views = _deployed(http, [*new, *old], against, note, signature, reports)
+            canary = {"percent": percent, "max_failed": max_failed, "min_runs": min_runs}
+            views = _deployed(http, [*new, *old], against, note, signature, reports, canary)
             # An answer may have been lost, and the command came twice.
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
+        hints = [*_canary_hints(http, views)] if percent < 100 else []
     if as_json:
         render.json(
             {
@@ -175,6 +187,8 @@ def deploy(
             state = "deployed" if view.new else "is deployed already"
             draft = ", a draft until enough nodes have its code" * (view.state == "draft")
             print(f"{view.name} version {view.version} {state}{draft} ({view.meaning_hash[:12]})")
+        for line in hints:
+            print(line)
     if wrong:
         tell("nothing is deployed")
         raise typer.Exit(1)
@@ -187,6 +201,7 @@ def _deployed(
     note: str,
     signature: bytes,
     reports: Sequence[Report],
+    canary: Mapping[str, Any],
 ) -> Sequence[DefinitionView]:
     from raftoral.errors import DefinitionRefused, Unavailable
 
@@ -201,6 +216,7 @@ def _deployed(
             note=note,
             signature=signature,
             checks=[each.kept(as_fields=as_fields) for each in reports],
+            **canary,
         )
     except DefinitionRefused as error:
         tell(f"{error}; nothing is deployed")
@@ -210,6 +226,22 @@ def _deployed(
             f"{error}. So it is not known whether all of this is deployed or nothing; repeat the command"
         )
         raise typer.Exit(5) from None
+
+
+def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[str]:
+    """Yield what became of the share that was asked for, and which callers ignore it."""
+    from raftoral.runtime.canary_views import pinned_callers
+
+    views = http.definitions()
+    for view in deployed:
+        version = f"{view.name}@{view.version}"
+        if not view.new:
+            yield f"{version} keeps its share of {view.share} %; `raftoral versions activate` changes it"
+        elif view.percent == 100:
+            yield f"{version} takes all new runs, since no older version is active"
+        else:
+            yield f"{version} takes {view.percent} % of the new runs. Watch it: raftoral versions compare {view.name}"
+            yield from pinned_callers(views, view.name)
 
 
 def _is_known(
@@ -276,7 +308,9 @@ def _model_lines(models: Sequence[_Model], *, breaking: bool) -> Iterator[str]:
 
 def _for_new_runs(views: Iterable[DefinitionView], name: str) -> DefinitionView | None:
     active = [each for each in views if each.name == name and each.state == "active"]
-    return max(active, key=lambda view: view.version, default=None)
+    return max(
+        active, key=lambda view: view.version if view.percent else -view.version, default=None
+    )
 
 
 # ------------------------------------------------------------------ checks

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from pathlib import Path  # noqa: TC003 - typer reads the annotations
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftoral.cli.canary import MaxFailed, MinRuns, Share, compare, name_and_version
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
@@ -21,7 +23,11 @@ from raftoral.cli.options import (
     signature_of,
 )
 
-app = typer.Typer(help="List the versions of workflows, or go back to one.")
+if TYPE_CHECKING:
+    from raftoral.client.clients import Client
+    from raftoral.runtime.views import DefinitionView
+
+app = typer.Typer(help="List and compare the versions of workflows; promote one, or roll back.")
 
 Version = Annotated[
     str, typer.Argument(metavar="NAME@VERSION", help="For example order@2.", show_default=False)
@@ -48,7 +54,6 @@ def versions(
     if as_json:
         render.json(views)
         return
-    taken = {view.name: view.version for view in views if view.state == "active"}  # the newest last
     columns = ("workflow", "version", "kind", "state", "new runs", "since", "by", "note", "code")
     render.table(
         columns,
@@ -58,15 +63,22 @@ def versions(
                 str(view.version),
                 view.kind,
                 view.state,
-                f"{view.percent} %" if taken.get(view.name) == view.version else "",
+                _share(view),
                 render.moment(view.at) if view.at else "",
                 view.by,
-                view.note,
+                f"rolled back: {view.rollback}" if view.rollback else view.note,
                 view.meaning_hash[:12],
             )
             for view in views
         ],
     )
+
+
+def _share(view: DefinitionView) -> str:
+    if not view.share:
+        return ""
+    limit = "" if view.max_failed is None else f", {view.max_failed:g} % may fail"
+    return f"{view.share} %{limit}"
 
 
 @app.command()
@@ -79,9 +91,9 @@ def show(version: Version, node: Url = DEFAULT_URL, as_json: AsJson = False) -> 
 
     with client(node) as http:
         if as_json:
-            render.json(http.describe(*_parsed(version)))
+            render.json(http.describe(*name_and_version(version)))
             return
-        print(http.definition(*_parsed(version)).source.rstrip())
+        print(http.definition(*name_and_version(version)).source.rstrip())
 
 
 @app.command()
@@ -102,7 +114,7 @@ def export(
     if file.suffix != SUFFIX:
         refuse(f"the name of a bundle ends with {SUFFIX}, unlike {file}")
     with client(node) as http:
-        found = [http.definition(*_parsed(each)) for each in versions]
+        found = [http.definition(*name_and_version(each)) for each in versions]
     try:
         file.write_bytes(Bundle(found, signature_of(sign, found)).encode())
     except OSError as error:
@@ -131,25 +143,54 @@ def diff(
 @app.command()
 def activate(
     version: Version,
-    percent: Annotated[
-        int,
-        typer.Option(
-            "--percent",
-            min=1,
-            max=100,
-            help="The share of the new runs; the others take the active version before it.",
-        ),
-    ] = 100,
+    percent: Share = 100,
+    max_failed: MaxFailed = None,
+    min_runs: MinRuns = None,
     note: Note = "",
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Let new runs take a version. To go back, activate the older one: newer ones retire then.
+    """Send new runs to a version: promote a canary, change its share, or roll back to an older one.
 
-    Runs go on with the version that they began with.
+    Newer versions retire. Live runs stay on their version.
     """
-    _set(node, version, "active", note, percent)
-    share = "new runs take it" if percent == 100 else f"{percent} % of the new runs take it"
-    print(f"{version} is active; {share}")
+    name, number = name_and_version(version)
+    with client(node) as http:
+        http.set_version(
+            name, number, "active", percent=percent, by=os.environ.get("USER", ""), note=note,
+            max_failed=max_failed, min_runs=min_runs,
+        )  # fmt: skip
+        share = "new runs take it" if percent == 100 else f"{percent} % of the new runs take it"
+        print(f"{version} is active; {share}")
+        _not_reached(http, name)
+
+
+def _not_reached(http: Client, name: str) -> None:
+    """Print what the choice of a version does not change: live runs of retired ones, callers, schedules."""
+    from raftoral.cli.fitting import LIVE
+    from raftoral.runtime.canary_views import pinned_callers
+
+    views = http.definitions()
+    shares = {each.version: each.share for each in views if each.name == name}
+    current = max(shares, key=lambda version: shares[version])
+    live: Counter[int] = Counter()
+    for each in http.count("workflow", "version", "status"):
+        if each.workflow == name and each.status in LIVE:
+            live[each.version] += each.runs
+    for version, number in live.items():
+        if version > current and not shares.get(version) and shares[current]:
+            print(
+                f"{name}@{version} takes no new runs. {number:,} are live: "
+                f"raftoral migrate {name} --from {version} --to {current}"
+            )
+    for line in pinned_callers(views, name):
+        print(line)
+    for schedule in http.schedules():
+        spec = schedule.spec
+        if spec.name == name and spec.version and shares.get(spec.version) != 100:
+            print(f"schedule {schedule.id} always starts {name}@{spec.version}")
+
+
+app.command()(compare)
 
 
 @app.command()
@@ -157,6 +198,8 @@ def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """Let no new run take a version; its runs go on."""
     _set(node, version, "retiring", note)
     print(f"{version} takes no new runs")
+    with client(node) as http:
+        _not_reached(http, name_and_version(version)[0])
 
 
 @app.command()
@@ -206,15 +249,8 @@ def migrate(
         raise typer.Exit(1)
 
 
-def _set(node: str, version: str, state: str, note: str, percent: int = 100) -> None:
-    name, number = _parsed(version)
+def _set(node: str, version: str, state: str, note: str) -> None:
+    name, number = name_and_version(version)
     by = os.environ.get("USER", "")
     with client(node) as http:
-        http.set_version(name, number, state, percent=percent, by=by, note=note)
-
-
-def _parsed(text: str) -> tuple[str, int]:
-    name, _, number = text.rpartition("@")
-    if not name or not (number.isascii() and number.isdecimal() and len(number) < 10):
-        refuse(f"a version is written as NAME@VERSION, such as order@2, not {text!r}")
-    return name, int(number)
+        http.set_version(name, number, state, by=by, note=note)

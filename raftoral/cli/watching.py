@@ -11,6 +11,7 @@ import typer
 from raftoral.cli import render
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client
 from raftoral.errors import Unavailable
+from raftoral.runtime.canary_views import rollback_line
 from raftoral.runtime.why import cause_line, headline, took, why
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     print(title)
     if rows:
         render.table(columns, rows)
+    for view in found.rollbacks:
+        print(f"{rollback_line(view)}. See `raftoral versions compare {view.name}`")
 
 
 def top(

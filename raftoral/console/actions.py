@@ -12,6 +12,7 @@ from raftoral.runtime.why import plural
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from raftoral.runtime.canary_views import ComparisonView
     from raftoral.runtime.views import CauseView, RunView, ScheduleView
 
 BULK_MAX: Final = 1_000
@@ -173,6 +174,28 @@ def of_cause(cause: CauseView) -> Action | None:
     return Action(
         label, effect, _command("bulk", "retry", "--where", cause.where), "act", path, each="retry"
     )
+
+
+def of_canary(view: ComparisonView) -> Iterator[Action]:
+    """Yield the ways to change the share of a canary, promote it, or roll it back."""
+
+    def activate(label: str, version: int, effect: str, *words: str) -> Action:
+        command = _command("versions", "activate", f"{view.name}@{version}", *words)
+        path = f"/v1/definitions/{segment(view.name)}/{version}"
+        effect = f"{effect} Live runs stay on their version."
+        return Action(label, effect, command, "operate", path, {"state": "active"})
+
+    new, old = view.canary.version, view.baseline.version
+    yield activate(
+        "Change the share",
+        new,
+        f"Version {new} takes this share of the new runs.",
+        "--percent",
+        "N",
+    )._replace(fields=(Field("percent", "Percent", is_text=False, example="10"),))
+    yield activate("Promote", new, f"Version {new} takes all new runs.")
+    if not view.rolled_back:
+        yield activate("Roll back", old, f"Version {old} takes all new runs, and {new} retires.")
 
 
 def of_schedule(schedule: ScheduleView) -> list[Action]:

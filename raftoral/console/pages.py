@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from contextlib import suppress
 from difflib import unified_diff
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from raftoral.console import actions
 from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable, UsageError
+from raftoral.runtime.canary_views import pinned_callers
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.why import Why, awaited, main_step, plural
 from raftoral.values import instant_of
@@ -122,7 +124,13 @@ async def workflows(read: Read, name: str, query: Query) -> Names:
         causes = (await read("attention", keep_s=3)).causes
     before = next((each.version for each in versions[name] if each.version < workflow.version), 0)
     old = (await read("describe", name, before, keep_s=60, of=code)) if before else workflow
+    comparison = None
+    if any(0 < each.share < 100 or each.rollback for each in versions[name][:2]):
+        with suppress(UsageError):  # The older version is removed, or a node has an older release.
+            comparison = await read("compare_versions", name, keep_s=3)
     return {
+        "comparison": comparison,
+        "callers": [*pinned_callers([*chain.from_iterable(versions.values())], name)],
         "versions": versions,
         "workflow": workflow,
         "totals": totals,

@@ -15,7 +15,7 @@ import jinja2
 
 from raftoral.console import actions, pages
 from raftoral.lang.lexer import pieces
-from raftoral.runtime import why
+from raftoral.runtime import canary_views, why
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -60,6 +60,7 @@ def _environment() -> jinja2.Environment:
     made.globals.update(
         words=why, actions=actions, pages=pages, painted=painted, bars=bars, address=address
     )
+    made.globals["canaries"] = canary_views
     made.globals["stamp"] = sha256(b"".join(assets().values())).hexdigest()[:8]
     return made
 

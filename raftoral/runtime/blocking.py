@@ -161,6 +161,7 @@ class BlockingCalls(ABC):
     migrate = blocking(Calls.migrate)
     definition = blocking(Calls.definition)
     set_version = blocking(Calls.set_version)
+    compare_versions = blocking(Calls.compare_versions)
     backup = iterating(Calls.backup)
     deploy = blocking(Calls.deploy)
     definitions = blocking(Calls.definitions)

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects import Span
+    from raftoral.runtime.canary_views import ComparisonView
     from raftoral.runtime.operations.base import Operation, Stream, Transport
     from raftoral.runtime.views import (
         AttentionView,
@@ -600,18 +601,34 @@ class ClusterCalls(Performing):
         return (await self._perform(ops.definitions.Amend(definition, instead_of, signature)))[0]
 
     async def deploy(
-        self, what: str | Path | Workflow[Any, Any], *, path: str = "<text>"
+        self,
+        what: str | Path | Workflow[Any, Any],
+        *,
+        path: str = "<text>",
+        percent: int = 100,
+        max_failed: float | None = None,
+        min_runs: int | None = None,
     ) -> list[DefinitionView]:
         """Deploy a `.rwf` file (a `Path`), a `.rwf` text, or a Python workflow of the registry.
 
         Error messages show ``path`` as the file name of a text. Returns one view for each workflow.
         Raises `DefinitionRefused` with all mistakes, or if the version exists with other code.
+
+        With ``percent``, a new version is a canary: it takes that share of the new runs from the first moment.
+        The cluster rolls it back if more than ``max_failed`` percent of its runs fail or park, once
+        ``min_runs`` (20) have. A version that is deployed already keeps its share.
         """
+        share = percent, max_failed, min_runs
         if isinstance(what, Workflow):
+            if share != (100, None, None):
+                from raftoral.registry.definition import python_definition
+
+                first = [python_definition(what)]
+                await self._perform(ops.definitions.DeployAll(first, (), "", "", b"", (), *share))
             return [await self._deploy_python(what)]
         if isinstance(what, Path):
             what, path = _read(what), str(what)
-        return await self._perform(ops.definitions.Deploy(what, path))
+        return await self._perform(ops.definitions.Deploy(what, path, *share))
 
     async def deploy_all(
         self,
@@ -622,16 +639,23 @@ class ClusterCalls(Performing):
         note: str = "",
         signature: bytes = b"",
         checks: Sequence[str] = (),
+        percent: int = 100,
+        max_failed: float | None = None,
+        min_runs: int | None = None,
     ) -> list[DefinitionView]:
         """Deploy several workflows, all or none; `raftoral deploy` first checks them and their live runs.
 
         ``checked_against`` has for each the meaning hash of the version that new runs took then, empty if
         there was none; raises `DefinitionRefused` if another one was deployed since, or if the nodes have a
         ``deploy_key`` and the ``signature`` is not for it. ``checks`` has for each what the replay of runs has
-        found; `definitions` shows it. You can safely repeat the call.
+        found; `definitions` shows it. ``percent`` and the failure limit are those of `deploy`. You can safely
+        repeat the call.
         """
+        share = percent, max_failed, min_runs
         return await self._perform(
-            ops.definitions.DeployAll(definitions, checked_against, by, note, signature, checks)
+            ops.definitions.DeployAll(
+                definitions, checked_against, by, note, signature, checks, *share
+            )
         )
 
     async def definitions(self) -> list[DefinitionView]:
@@ -671,14 +695,38 @@ class ClusterCalls(Performing):
         percent: int = 100,
         by: str = "",
         note: str = "",
+        max_failed: float | None = None,
+        min_runs: int | None = None,
     ) -> None:
         """Make a version ``active``, ``retiring`` or ``removed``.
 
         New runs take the newest active version, or ``percent`` of them do and the others take the one
         before. To go back, activate the older version: the newer ones retire. Runs go on with the version
         that they have. Raises `DefinitionRefused`, for example if a run needs a version that you remove.
+        A version with a share keeps its failure limit (see `deploy`) unless you give another.
         """
-        await self._perform(ops.definitions.SetVersion(name, version, state, percent, by, note))
+        limit = max_failed, min_runs
+        await self._perform(
+            ops.definitions.SetVersion(name, version, state, percent, by, note, *limit)
+        )
+
+    async def compare_versions(
+        self,
+        name: str,
+        version: int | None = None,
+        *,
+        max_failed: float | None = None,
+        min_runs: int | None = None,
+    ) -> ComparisonView:
+        """Compare a version with the one before, by the runs that started since its share was set.
+
+        By default that is the newest version that is active or was rolled back. ``max_failed`` (percent) and
+        ``min_runs`` replace its own failure limit for the verdict. Raises `UnknownDefinition` if there is no
+        older version.
+        """
+        return await self._perform(
+            ops.definitions.CompareVersions(name, version, max_failed, min_runs)
+        )
 
     # -------------------------------------------------------------- the cluster
     async def nodes(self) -> list[NodeView]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput, NodeStopped, WorkflowFailed
 from raftoral.machines.listing import Filter
+from raftoral.registry.canary import Share
 from raftoral.replay.effects import Queue, as_span
 from raftoral.replay.effects.queues import Limits, Place
 from raftoral.runtime.base.backpressure import CONTROL, READ, WORK, Ticket, current_ticket
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.engine import Engine
     from raftoral.runtime.operations.base import Operation, Stream
-    from raftoral.runtime.views import DefinitionView, RunView, ScheduleView
+    from raftoral.runtime.views import AttentionView, DefinitionView, RunView, ScheduleView
 
 R = TypeVar("R")
 
@@ -197,6 +199,15 @@ async def _backfill(e: Engine, op: schedules.BackfillSchedule) -> list[str]:
     return [*await e.services.schedules.backfill(op.id, *period)]
 
 
+def _share(op: definitions.Deploy | definitions.DeployAll | definitions.SetVersion) -> Share:
+    return Share.of(op.percent, op.max_failed, op.min_runs)
+
+
+async def _attention(e: Engine, _op: runs.Attention) -> AttentionView:
+    found = await e.services.counts.attention()
+    return replace(found, rollbacks=e.services.definitions.rollbacks())
+
+
 async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
     return [await e.services.definitions.amend(op.definition, op.instead_of, op.signature)]
 
@@ -219,7 +230,7 @@ def _table(e: Engine) -> dict[type, Any]:
         runs.Start.handled_by(partial(_start, e)),
         runs.List.handled_by(partial(_list, e)),
         runs.Count.handled_by(lambda op: s.counts.count([*op.by], op.where)),
-        runs.Attention.handled_by(lambda op: s.counts.attention()),
+        runs.Attention.handled_by(partial(_attention, e)),
         runs.Changes.handled_by(lambda op: s.listing.changes(op.where, op.limit)),
         runs.Stops.handled_by(lambda op: s.replays.stops(op.id, op.first, op.last, op.whole)),
         runs.Show.handled_by(partial(_show, e)),
@@ -254,11 +265,11 @@ def _table(e: Engine) -> dict[type, Any]:
         schedules.TriggerSchedule.handled_by(lambda op: s.schedules.trigger(op.id, _millis(op.at))),
         schedules.BackfillSchedule.handled_by(partial(_backfill, e)),
 
-        definitions.Deploy.handled_by(lambda op: s.definitions.deploy_text(op.path, op.what)),
+        definitions.Deploy.handled_by(lambda op: s.definitions.deploy_text(op.path, op.what, _share(op))),
         definitions.Amend.handled_by(partial(_amend, e)),
         definitions.DeployAll.handled_by(
             lambda op: s.definitions.deploy_all(
-                op.definitions, [*op.checked_against], op.by, op.note, op.signature, op.checks
+                op.definitions, [*op.checked_against], op.by, op.note, op.signature, op.checks, _share(op)
             )
         ),
         definitions.Missing.handled_by(lambda op: s.versions.missing(op.definitions)),
@@ -266,7 +277,10 @@ def _table(e: Engine) -> dict[type, Any]:
         definitions.Definition.handled_by(lambda op: s.definitions.find(op.name, op.version)),
         definitions.Describe.handled_by(lambda op: s.replays.describe(op.name, op.version or None)),
         definitions.SetVersion.handled_by(
-            lambda op: s.versions.stand(op.name, op.version, op.state, op.percent, op.by, op.note)
+            lambda op: s.versions.stand(op.name, op.version, op.state, _share(op), op.by, op.note)
+        ),
+        definitions.CompareVersions.handled_by(
+            lambda op: s.canaries.compare(op.name, op.version, op.max_failed, op.min_runs)
         ),
 
         cluster.Status.handled_by(lambda op: e.view()),

@@ -407,6 +407,10 @@ class DefinitionView:
     ``retiring`` takes none, and its runs go on. ``by`` said so ``at`` (milliseconds since 1970, 0 if that
     is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed,
     as text; ``replays`` has the same as fields, unless a release up to 0.3 stored it.
+
+    ``share`` is the percentage of the new runs that it gets, given the other versions. A `.rwf` version with
+    a share lists the versions of other workflows that it ``calls``. ``max_failed`` and ``min_runs`` are its
+    failure limit, and ``rollback`` says why the cluster retired it.
     """
 
     name: Public[str]
@@ -421,6 +425,11 @@ class DefinitionView:
     note: Public[str] = ""
     check: Secret[str] = ""
     replays: Public[list[CheckView]] = field(default_factory=list)
+    share: Public[int] = 0
+    calls: Public[list[str]] = field(default_factory=list)
+    max_failed: Public[float | None] = None
+    min_runs: Public[int] = 0
+    rollback: Public[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -584,11 +593,13 @@ class AttentionView:
     """What needs a person, the most urgent first: up to 100 causes, and whether there are ``more``.
 
     The runs of ``silent`` nodes that wait or keep failing are missing, until they have another owner.
+    ``rollbacks`` are versions that the cluster rolled back, until they are retired, activated or superseded.
     """
 
     causes: Public[list[CauseView]]
     more: Public[bool] = False
     silent: Public[list[int]] = field(default_factory=list)
+    rollbacks: Public[list[DefinitionView]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

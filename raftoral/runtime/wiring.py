@@ -23,6 +23,7 @@ from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
 from raftoral.runtime.control.requests import Requests
 from raftoral.runtime.control.starts import Starts
+from raftoral.runtime.definitions.canaries import Canaries
 from raftoral.runtime.definitions.deploying import Deploying
 from raftoral.runtime.definitions.drafts import Drafts
 from raftoral.runtime.definitions.edits import Edits
@@ -108,6 +109,7 @@ class Services:
         self._tending = Tending(self.routing, self.permits, host.stamp_now)
         self.reporting = Reporting(self.routing, self.histories, loader.interceptors)
         self._keeping = Keeping(self.routing, host)
+        self.canaries = Canaries(host, self.routing, self.definitions)
         self._drafts = Drafts(host, self.versions)
 
     # -------------------------------------------------------------- what happens
@@ -155,6 +157,7 @@ class Services:
         self._tending.tick()
         self._keeping.tick()
         self._drafts.tick()
+        self.canaries.tick()
 
     def close(self) -> None:
         """Answer all waiting callers, for the last time."""
@@ -167,6 +170,7 @@ class Services:
         self._tending.close()
         self.replays.close()
         self._drafts.close()
+        self.canaries.close()
         self._firing.close()
         self._outboxes.close()
         self.subscriptions.close()

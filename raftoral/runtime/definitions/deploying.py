@@ -11,15 +11,16 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
-from raftoral.formats import OLDEST
+from raftoral.formats import NEEDS, OLDEST
 from raftoral.ids import MANAGEMENT
-from raftoral.lang.compile import activities, compile_source
+from raftoral.lang.compile import activities, children, compile_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.lang.verify import new_forms
 from raftoral.machines import management
 from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
 from raftoral.registry import catalog
+from raftoral.registry.canary import ALL, Limit, Rollback, Share
 from raftoral.registry.definition import Definition, Reach, python_definition, rwf_definition
 from raftoral.runtime.views import DefinitionView, checks_of
 
@@ -55,7 +56,7 @@ class Deploying:
         self.ask_nodes: Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None = None
         """Returns for each definition why nodes could not run it, by node."""
 
-    async def deploy_text(self, path: str, text: str) -> list[DefinitionView]:
+    async def deploy_text(self, path: str, text: str, share: Share = ALL) -> list[DefinitionView]:
         """Compile a `.rwf` source and deploy every workflow in it; `DefinitionRefused` shows why not."""
         self._check([], b"")
         self._routing.check_room(MANAGEMENT)
@@ -65,7 +66,9 @@ class Deploying:
             raise DefinitionRefused(render_all(compiled.diagnostics, Source(path, text)))
         if not compiled.units:
             raise DefinitionRefused(f"{path} holds no workflow, so there is nothing to deploy")
-        return await self._deploy_all(list(map(rwf_definition, compiled.units)), [], "", "")
+        return await self._deploy_all(
+            list(map(rwf_definition, compiled.units)), [], "", "", (), share
+        )
 
     async def deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         """Deploy a Python workflow: its name, version and the hash of its code."""
@@ -155,10 +158,11 @@ class Deploying:
         note: str,
         signature: bytes = b"",
         checks: Sequence[str] = (),
+        share: Share = ALL,
     ) -> list[DefinitionView]:
         """Put several definitions into the registry, all or none; see `raftoral.registry.catalog.add_all`."""
         self._check(definitions, signature)
-        return await self._deploy_all(definitions, checked_against, by, note, checks)
+        return await self._deploy_all(definitions, checked_against, by, note, checks, share)
 
     async def _deploy_all(
         self,
@@ -167,8 +171,13 @@ class Deploying:
         by: str,
         note: str,
         checks: Sequence[str] = (),
+        share: Share = ALL,
     ) -> list[DefinitionView]:
         self._routing.check_room(MANAGEMENT)
+        if share != ALL and management.cluster_format(self._routing.topology) < NEEDS["rollback"]:
+            raise DefinitionRefused(
+                "a deploy to a share needs the end of the upgrade: `raftoral upgrade` shows what is missing"
+            )
         definitions = [*map(self._as_deployed, definitions)]
         await self._check_signatures(definitions)
         if management.cluster_format(self._routing.topology) == OLDEST:
@@ -183,7 +192,9 @@ class Deploying:
                 "files in several steps"
             )
         edited = await self._take_edits(definitions)
-        command = DeployAll(encoded, checked_against, by, note, [*checks]).encode()
+        command = DeployAll(
+            encoded, checked_against, by, note, [*checks], share.percent, [*share.limit]
+        ).encode()
         added = cast("list[Value]", (await self._routing.propose(MANAGEMENT, command))[1])
         return [
             self._view(each, new=each in edited or [each.name, each.version] in added)
@@ -220,6 +231,10 @@ class Deploying:
         """Return every deployed version, by name."""
         return [self._view(each) for each in catalog.all_definitions(self._routing.topology)]
 
+    def rollbacks(self) -> list[DefinitionView]:
+        """Return the versions that the cluster rolled back, and that are still the newest of their workflow."""
+        return [*map(self._view, catalog.rolled_back(self._routing.topology))]
+
     async def newest(self) -> list[Definition]:
         """Return the newest version of each workflow."""
         return [
@@ -252,6 +267,9 @@ class Deploying:
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
         now = catalog.standing(self._routing.topology, definition.name, definition.version)
         replays = checks_of(now.check)
+        share = catalog.shares(self._routing.topology, definition.name).get(definition.version, 0)
+        called = children(definition.ir) if share and definition.kind == "rwf" else ()
+        limit = Limit(*now.limit) if now.limit else None
         return DefinitionView(
             definition.name,
             definition.version,
@@ -265,6 +283,11 @@ class Deploying:
             now.note,
             "\n".join(each.line for each in replays) or now.check,
             replays,
+            share,
+            [f"{name}@{version}" for name, version in called],
+            None if limit is None else limit.percent,
+            0 if limit is None else limit.min_runs,
+            Rollback(*now.rollback).reason(limit) if now.rollback and limit else "",
         )
 
 

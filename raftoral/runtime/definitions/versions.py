@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from raftoral.ids import GroupId
+    from raftoral.registry.canary import Share
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.definitions.deploying import Deploying
@@ -146,7 +147,7 @@ class Versions:
         return ["; ".join(filter(None, both)) for both in reasons]
 
     async def stand(
-        self, name: str, version: int, state: str, percent: int, by: str, note: str
+        self, name: str, version: int, state: str, share: Share, by: str, note: str
     ) -> None:
         """Activate, retire or remove a version; `DefinitionRefused` says what has to happen first."""
         if state == catalog.REMOVED:
@@ -157,5 +158,7 @@ class Versions:
                     f"{name} version {version} has runs whose histories need it, for example {ids}. Remove it "
                     "once they are forgotten; `raftoral list` shows them all"
                 )
-        command = SetStanding(name, version, state, by, note, percent).encode()
+        command = SetStanding(
+            name, version, state, by, note, share.percent, [*share.limit]
+        ).encode()
         await self._routing.propose(MANAGEMENT, command)

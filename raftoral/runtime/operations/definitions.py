@@ -2,9 +2,11 @@
 
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
+from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any
 
 from raftoral.errors import CorruptionError
+from raftoral.runtime.canary_views import ComparisonView
 from raftoral.runtime.operations import arguments, responses
 from raftoral.runtime.operations.arguments import Author, Kind, Name, Version, Wire, list_of
 from raftoral.runtime.operations.base import Operation
@@ -42,6 +44,17 @@ def _version(value: str) -> int | None:
     return None if value == "newest" else int(arguments.NUMBER.check(arguments.digits(value)))
 
 
+def _failure_limit(value: object) -> float:
+    is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
+    try:
+        number = float(str(value)) if is_number or isinstance(value, str) else -1.0
+    except ValueError:
+        number = -1.0
+    if not 0 <= number <= 99.99 or round(number, 2) != number:
+        raise arguments.expected("a percentage below 100, with at most two decimal places", value)
+    return number
+
+
 _DEFINITION = Kind(
     lambda value: arguments.instance_of(_class(), "a Definition")(value), str, _encoded, _decoded
 )
@@ -50,6 +63,9 @@ Signature = Annotated[bytes, Kind(lambda value: bytes(_BYTES(value)), str, bytes
 VersionOrNewest = Annotated[
     int | None, Kind(arguments.NUMBER.check, str, lambda n: "newest" if n is None else n, _version)
 ]
+Percent = Annotated[int, arguments.whole(0, 100)]
+MaxFailed = Annotated[float | None, Kind(_failure_limit, float)]
+MinRuns = Annotated[int | None, arguments.whole(1)]
 Strings = Annotated[Sequence[str], list_of(arguments.TEXT)]
 
 
@@ -61,10 +77,17 @@ class _Deployment(Operation[list[DefinitionView]]):
 class Deploy(
     _Deployment, route="POST /v1/definitions", scope="operate", response=responses.Definitions
 ):
-    """Deploy every workflow of a `.rwf` source. Error messages show `path` as the name of its file."""
+    """Deploy every workflow of a `.rwf` source. Error messages show `path` as the name of its file.
+
+    With `percent`, new versions take that share of the new runs. The cluster rolls one back if more than
+    `max_failed` percent of its runs fail, once `min_runs` (20) have ended.
+    """
 
     what: Annotated[str, Wire("source")]
     path: str = "<text>"
+    percent: Percent = 100
+    max_failed: MaxFailed = None
+    min_runs: MinRuns = None
 
 
 class Amend(
@@ -88,7 +111,7 @@ class DeployAll(
 
     `checked_against` is empty, or has for each the meaning hash of the version that new runs took when it was
     checked. `by`, `note` and what the `checks` found for each are kept. `signature` (hexadecimal) is needed where
-    nodes have a `deploy_key`.
+    nodes have a `deploy_key`. `percent`, `max_failed` and `min_runs` are as for a single source.
     """
 
     definitions: Annotated[Any, list_of(_DEFINITION)]
@@ -97,6 +120,9 @@ class DeployAll(
     note: str = ""
     signature: Signature = b""
     checks: Strings = []
+    percent: Percent = 100
+    max_failed: MaxFailed = None
+    min_runs: MinRuns = None
 
 
 class Missing(
@@ -161,7 +187,10 @@ class SetVersion(
     scope="operate",
     body="VersionRequest",
 ):
-    """Make a version `active`, `retiring` or `removed`. `percent` of the new runs take an active one."""
+    """Make a version `active`, `retiring` or `removed`. `percent` of the new runs take an active one.
+
+    With a share, the cluster rolls it back if more than `max_failed` percent of at least `min_runs` runs fail.
+    """
 
     name: Name
     version: Version
@@ -169,3 +198,19 @@ class SetVersion(
     percent: int = 100
     by: Author = ""
     note: str = ""
+    max_failed: MaxFailed = None
+    min_runs: MinRuns = None
+
+
+class CompareVersions(
+    Operation[ComparisonView], route="GET /v1/definitions/{name}/{version}/comparison", scope="read"
+):
+    """Compare a version with the one before, by the runs that started since its share was set.
+
+    `newest` is the newest version that is active or was rolled back. `max_failed` and `min_runs` replace its own limit.
+    """
+
+    name: Name
+    version: VersionOrNewest = None
+    max_failed: MaxFailed = None
+    min_runs: MinRuns = None

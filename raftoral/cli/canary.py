@@ -1,0 +1,129 @@
+"""Canary deploys on the command line: the options for a share, and `versions compare`."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, refuse
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.runtime.canary_views import ComparisonView, VersionRuns
+
+EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
+
+
+def _percentage(text: str) -> float:
+    if not (found := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,2})?) ?%?", str(text).strip())):
+        raise typer.BadParameter(f"write a percentage such as 5% or 0.25%, not {text!r}")
+    return float(found[1])
+
+
+def _share(text: str) -> int:
+    if (number := _percentage(text)) > 100 or not number.is_integer():
+        raise typer.BadParameter(f"a share is a whole percentage up to 100, not {text!r}")
+    return int(number)
+
+
+Share = Annotated[
+    int,
+    typer.Option(
+        "--percent",
+        parser=_share,
+        metavar="PERCENT",
+        help="The share of the new runs; the others take the active version before it.",
+    ),
+]
+MaxFailed = Annotated[
+    float | None,
+    typer.Option(
+        "--max-failed",
+        parser=_percentage,
+        metavar="PERCENT",
+        help="The failure limit of a version with a share, such as 5%. Beyond it the cluster rolls back.",
+    ),
+]
+MinRuns = Annotated[
+    int | None,
+    typer.Option(
+        "--min-runs", min=1, help="How many runs must end before the limit applies (default: 20)."
+    ),
+]
+
+
+def compare(
+    name: Annotated[
+        str, typer.Argument(metavar="NAME[@VERSION]", help="By default its newest version in use.")
+    ],
+    max_failed: Annotated[
+        float | None,
+        typer.Option(
+            "--max-failed",
+            parser=_percentage,
+            metavar="PERCENT",
+            help="Judge by this limit instead of the version's own.",
+        ),
+    ] = None,
+    min_runs: MinRuns = None,
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Compare a version with the one before, by the runs that started since its share was set.
+
+    Parked runs count as failed. Exit code 0: within the limit, or there is none; 1: beyond it; 5: too early.
+    """
+    from raftoral.cli import render
+    from raftoral.runtime.canary_views import pinned_callers, verdict_line
+
+    name, version = name_and_version(name) if "@" in name else (name, None)
+    with client(node) as http:
+        view = http.compare_versions(name, version, max_failed=max_failed, min_runs=min_runs)
+        callers = [*pinned_callers(http.definitions(), name)]
+    if as_json:
+        render.json(view)
+    else:
+        columns = "share", "started", "completed", "failed", "parked", "live", "median"
+        rows = [_row(name, each) for each in (view.baseline, view.canary)]
+        render.table((f"since {render.moment(view.since)}", *columns), rows)
+        for line in (*_failures(view), *callers, verdict_line(view)):
+            render.line(line)
+    raise typer.Exit(EXIT_CODES.get(view.verdict, 0))
+
+
+def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
+    median = runs.median_ms
+    return (
+        f"{name}@{runs.version}",
+        f"{runs.percent} %",
+        f"{runs.started:,}",
+        f"{runs.completed:,}",
+        f"{runs.failed:,} ({100 * runs.failed / (runs.outcomes or 1):.0f} %)",
+        f"{runs.parked:,}",
+        f"{runs.live:,}",
+        "" if median is None else f"{median} ms" if median < 1_000 else f"{median / 1_000:,.1f} s",
+    )
+
+
+def _failures(view: ComparisonView) -> Iterator[str]:
+    from shlex import quote
+
+    from raftoral.runtime.why import plural
+
+    for each in view.only_in_canary[:10]:
+        what = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)
+        yield (
+            f"only in {view.name}@{view.canary.version}: {what}, {plural(each.runs, 'run')}: "
+            f"raftoral repl {quote(each.example)}"
+        )
+
+
+def name_and_version(text: str) -> tuple[str, int]:
+    """Return the parts of ``order@2``; exit if it is written otherwise."""
+    name, _, number = text.rpartition("@")
+    if not name or not (number.isascii() and number.isdecimal() and len(number) < 10):
+        refuse(f"a version is written as NAME@VERSION, such as order@2, not {text!r}")
+    return name, int(number)

@@ -1,0 +1,100 @@
+"""What callers see of canary versions: the comparison, and its sentences for the CLI, console and log."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftoral.runtime.marks import Public  # noqa: TC001 - the marks are read at run time
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.runtime.views import DefinitionView
+
+
+@dataclass(frozen=True, slots=True)
+class VersionRuns:
+    """The runs of one version in a comparison; it takes ``percent`` of the new runs now.
+
+    ``started`` includes cancelled and terminated runs. ``median_ms`` is the duration of completed runs, from
+    the newest 200 of each group.
+    """
+
+    version: Public[int]
+    percent: Public[int]
+    started: Public[int]
+    completed: Public[int]
+    failed: Public[int]
+    parked: Public[int]
+    live: Public[int]
+    median_ms: Public[int | None] = None
+
+    @property
+    def outcomes(self) -> int:
+        """How many runs count towards a failure limit."""
+        return self.completed + self.failed + self.parked
+
+    @property
+    def failure_percent(self) -> float:
+        """The percentage of those that failed or parked."""
+        return 100 * (self.failed + self.parked) / (self.outcomes or 1)
+
+
+@dataclass(frozen=True, slots=True)
+class FailureCount:
+    """So many ``runs`` failed with one ``error`` at one ``step``. Without an error they are parked."""
+
+    error: Public[str]
+    step: Public[str]
+    runs: Public[int]
+    example: Public[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ComparisonView:
+    """A ``canary`` version and its ``baseline``, by the runs that started ``since`` its share was set.
+
+    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` have an outcome), ``within`` or
+    ``beyond`` the limit of ``max_failed`` percent, or ``outage`` if the baseline is beyond it too.
+    """
+
+    name: Public[str]
+    since: Public[int]
+    baseline: Public[VersionRuns]
+    canary: Public[VersionRuns]
+    verdict: Public[str]
+    max_failed: Public[float | None] = None
+    min_runs: Public[int] = 0
+    only_in_canary: Public[list[FailureCount]] = field(default_factory=list)
+    rolled_back: Public[bool] = False
+
+
+def verdict_line(view: ComparisonView) -> str:
+    """Return the verdict of a comparison as a sentence."""
+    if view.max_failed is None:
+        return "no failure limit is set; `--max-failed` sets one"
+    if view.verdict == "too_early":
+        return f"too early: {view.canary.outcomes} of {view.min_runs} runs have ended"
+    failed = f"{view.canary.failure_percent:.3g} % of the runs of {view.name}@{view.canary.version} failed"
+    side = "within" if view.verdict == "within" else "beyond"
+    line = f"{side} the limit of {view.max_failed:g} %: {failed}"
+    if view.verdict == "outage":
+        return f"{line}, but {view.name}@{view.baseline.version} is beyond it too, so there is no rollback"
+    return f"{line}; it was rolled back" if view.rolled_back else line
+
+
+def rollback_line(view: DefinitionView) -> str:
+    """Return why the cluster rolled a version back."""
+    return f"{view.name}@{view.version} was rolled back: {view.rollback}"
+
+
+def pinned_callers(views: Sequence[DefinitionView], name: str) -> Iterator[str]:
+    """Yield a line for each workflow in use that starts a version of ``name`` regardless of its share."""
+    shares = {f"{each.name}@{each.version}": each.share for each in views if each.name == name}
+    for caller in views:
+        for called in caller.calls:
+            if caller.name == name or (share := shares.get(called, 100)) == 100:
+                continue
+            how = f"always calls {called}, whatever its share" if share else f"still calls {called}"
+            yield f"{caller.name}@{caller.version} {how}: deploy a new version of it to change that"

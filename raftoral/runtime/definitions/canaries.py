@@ -1,0 +1,232 @@
+"""Compares the runs of a canary version with those of the version before it, and rolls it back.
+
+Owns no state: group 0 has the share and the limit. Only its leader judges, and a rollback names the share that was
+judged, so it takes effect once at most and never undoes what an operator did meanwhile. Nothing is rolled back
+unless every group has answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain, islice
+from statistics import median_low
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import UnknownDefinition
+from raftoral.ids import MANAGEMENT, Millis, RunId
+from raftoral.machines import counting, listing, runs
+from raftoral.machines.commands import RollBack
+from raftoral.registry import canary, catalog
+from raftoral.replay.wording import step_name
+from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.canary_views import (
+    ComparisonView,
+    FailureCount,
+    VersionRuns,
+    pinned_callers,
+    rollback_line,
+)
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.definitions.deploying import Deploying
+
+log = logging.getLogger("raftoral.node")
+
+SLICE: Final = 200
+"""How many runs are read in one turn of the loop."""
+
+SAMPLE: Final = 200
+"""Of how many of a group's newest runs of a version the duration, or the error, is read."""
+
+PAUSE_S: Final = 1.0
+PAUSE_FACTOR: Final = 20
+"""The leader pauses this many times as long as a check took, so that a large canary costs it 5 % at most."""
+
+
+@dataclass(slots=True)
+class _Tally:
+    """The runs of one version, in some groups. ``errors`` has the count and an example by error and step."""
+
+    statuses: Counter[str] = field(default_factory=Counter)
+    durations: list[int] = field(default_factory=list)
+    errors: dict[tuple[str, str], tuple[int, str]] = field(default_factory=dict)
+
+    def count(self, reader: Reader, run: runs.Run) -> None:
+        self.statuses[run.status] += 1
+        if self.statuses[run.status] > SAMPLE:
+            return
+        if run.status == runs.COMPLETED:
+            self.durations.append(run.ended_at - run.started_at)
+        elif run.status == runs.FAILED:
+            error, event = counting.failure(reader, run)
+            self._add_error(error, "" if event is None else step_name(event), 1, run.id)
+        elif run.status == runs.PARKED:
+            self._add_error("", "", 1, run.id)
+
+    def _add_error(self, error: str, step: str, number: int, example: str) -> None:
+        before, first = self.errors.get((error, step), (0, example))
+        self.errors[error, step] = before + number, first
+
+    def row(self) -> list[Any]:
+        errors = [[*cause, *found] for cause, found in self.errors.items()]
+        return [dict(self.statuses), self.durations, errors]
+
+    def merge(self, row: list[Any]) -> None:
+        statuses, durations, errors = row
+        self.statuses.update(statuses)
+        self.durations += durations
+        for each in errors:
+            self._add_error(*each)
+
+    def outcomes(self) -> canary.Outcomes:
+        bad = self.statuses[runs.FAILED] + self.statuses[runs.PARKED]
+        return canary.Outcomes(bad, bad + self.statuses[runs.COMPLETED])
+
+    def view(self, version: int, percent: int) -> VersionRuns:
+        count = self.statuses
+        return VersionRuns(
+            version,
+            percent,
+            count.total(),
+            count[runs.COMPLETED],
+            count[runs.FAILED],
+            count[runs.PARKED],
+            count[runs.RUNNING] + count[runs.PAUSED],
+            median_low(self.durations) if self.durations else None,
+        )
+
+
+class Canaries:
+    """The canaries as one node sees them; all methods belong to the node's loop."""
+
+    def __init__(self, host: Host, routing: Routing, definitions: Deploying) -> None:
+        self._host = host
+        self._routing = routing
+        self._definitions = definitions
+        self._steps = Steps(host)
+        self._looked_at = -1
+        self._limited: list[tuple[str, int]] = []
+        routing.serve("version.tally", self._tally_here)
+
+    async def compare(
+        self, name: str, version: int | None, max_failed: float | None, min_runs: int | None
+    ) -> ComparisonView:
+        """Return the comparison of a version with the one before; see `Node.compare_versions`."""
+        await self._routing.barrier(MANAGEMENT)
+        topology = self._routing.topology
+        if version is None:
+            version = catalog.canary_of(topology, name)
+        version = (await self._definitions.find(name, version)).version
+        before = catalog.baseline(topology, name, version)
+        if not before:
+            raise UnknownDefinition(f"{name} has no version before {version} to compare it with")
+        now = catalog.standing(topology, name, version)
+        rollback = canary.Rollback(*now.rollback) if now.rollback else None
+        since = now.at if rollback is None else rollback.since
+        limit = canary.Limit(*now.limit) if now.limit else None
+        if max_failed is not None:
+            limit = canary.Limit.of(max_failed, limit.min_runs if limit else None)
+        if limit is not None and min_runs is not None:
+            limit = limit._replace(min_runs=min_runs)
+        old, new = await self._tally(name, [before, version], since)
+        shares = catalog.shares(topology, name)
+        only_new = [
+            FailureCount(*cause, *found)
+            for cause, found in sorted(new.errors.items(), key=lambda each: (-each[1][0], each[0]))
+            if cause not in old.errors
+        ]
+        return ComparisonView(
+            name,
+            since,
+            old.view(before, shares.get(before, 0)),
+            new.view(version, shares.get(version, 0)),
+            canary.judge(limit, new.outcomes(), old.outcomes()),
+            None if limit is None else limit.percent,
+            0 if limit is None else limit.min_runs,
+            only_new,
+            rollback is not None,
+        )
+
+    async def _tally(self, name: str, versions: list[int], since: int) -> list[_Tally]:
+        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+            if node == self._routing.node:
+                return await self._tally_here(groups, name, versions, since)
+            body: list[Any] = [groups, name, versions, since]
+            return await self._routing.call(node, "version.tally", body)
+
+        found = [_Tally() for _ in versions]
+        for rows in chain.from_iterable(await self._routing.ask_nodes(ask, self._routing.groups())):
+            for tally, row in zip(found, rows, strict=True):
+                tally.merge(row)
+        return found
+
+    async def _tally_here(
+        self, groups: list[GroupId], name: str, versions: list[int], since: int
+    ) -> list[Any]:
+        """Return a row for each group and version. Runs that started before ``since`` are not read."""
+        wanted, rows = listing.Filter(name=name, started_from=since), []
+        for group in groups:
+            tallies = {version: _Tally() for version in versions}
+            before: tuple[Millis, RunId] | None = None
+            while True:
+                await asyncio.sleep(0)
+                self._routing.check_here([group])
+                state = self._routing.state(group)
+                page = [*islice(listing.newest_first(state, wanted, before), SLICE)]
+                for run in page:
+                    if run.name == name and run.version in tallies:
+                        tallies[run.version].count(state, run)
+                if len(page) < SLICE:
+                    break
+                before = page[-1].started_at, page[-1].id
+            rows.append([tallies[version].row() for version in versions])
+        return rows
+
+    # -------------------------------------------------------------- the leader of group 0
+    def tick(self) -> None:
+        """Check the versions that have a failure limit, if there are any."""
+        zero = self._host.groups[MANAGEMENT]
+        if not zero.raw.is_leader:
+            return
+        if zero.store.applied != self._looked_at:
+            self._looked_at = zero.store.applied
+            self._limited = catalog.limited(zero.state)
+        if self._limited:
+            self._steps.once(MANAGEMENT, "canaries", self._check_all)
+
+    async def _check_all(self) -> None:
+        now = asyncio.get_running_loop().time
+        began = now()
+        with suppress(UnknownDefinition):  # An operator removed a version meanwhile.
+            for name, version in self._limited:
+                await self._check(name, version)
+        await asyncio.sleep(max(PAUSE_S, PAUSE_FACTOR * (now() - began)))
+
+    async def _check(self, name: str, version: int) -> None:
+        topology = self._routing.topology
+        now, before = (
+            catalog.standing(topology, name, version),
+            catalog.baseline(topology, name, version),
+        )
+        if not now.limit or not before:
+            return
+        old, new = await self._tally(name, [before, version], now.at)
+        if canary.judge(canary.Limit(*now.limit), new.outcomes(), old.outcomes()) != "beyond":
+            return
+        command = RollBack(name, version, now.at, *new.outcomes()).encode()
+        if await self._host.propose(MANAGEMENT, command, timeout=2.0) == ["ok", True]:
+            views = self._definitions.definitions()
+            [view] = [each for each in views if (each.name, each.version) == (name, version)]
+            log.warning("%s", "; ".join([rollback_line(view), *pinned_callers(views, name)]))
+
+    def close(self) -> None:
+        """Stop checking."""
+        self._steps.close()
