@@ -9,7 +9,7 @@ import typer
 
 from raftoral.cli.options import refuse
 from raftoral.errors import UsageError
-from raftoral.security.keys import create_ring, rotate_ring
+from raftoral.security.keys import create_ring, merge_rings, rotate_ring
 
 app = typer.Typer(no_args_is_help=True, help="Make the keys for `raftoral start --encryption`.")
 
@@ -34,4 +34,18 @@ def rotate(file: File) -> None:
         name = rotate_ring(file)
     except UsageError as error:
         refuse(str(error))
-    print(f"key {name} encrypts from now on; copy {file} to each node, which needs no restart")
+    print(f"added key {name} to {file}; it encrypts once every node has it")
+    print(f"next, on each other node, with a copy of {file}: raftoral keys merge ITS_FILE COPY")
+
+
+@app.command()
+def merge(
+    file: File,
+    other: Annotated[Path, typer.Argument(metavar="OTHER", help="The file to take keys from.")],
+) -> None:
+    """Add the keys of OTHER to FILE. No key is removed, and a running node needs no restart."""
+    try:
+        added = merge_rings(file, other)
+    except UsageError as error:
+        refuse(str(error))
+    print(f"added to {file}: {', '.join(added)}" if added else f"{file} has all keys of {other}")

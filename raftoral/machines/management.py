@@ -31,7 +31,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST
 from raftoral.ids import MANAGEMENT, NOBODY, SLOTS, GroupId, Index, Millis, NodeId
-from raftoral.machines import access, commands
+from raftoral.machines import access, commands, keys
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
 from raftoral.registry.canary import Outcomes
@@ -401,6 +401,9 @@ class Management:
                         why = "this cluster has other keys; start the node with its key file"
                         return ["refused", "codec_failed", why], ()
                     txn.put(CODEC, mark)
+                    return ["ok"], ()
+                case commands.ReportKeys() as report:
+                    keys.report(txn, report, _ids(txn, b"n/"))
                     return ["ok"], ()
                 case commands.Revoke() as revoked:
                     access.revoke(txn, revoked)

@@ -15,6 +15,7 @@ from raftoral.ids import NodeId
 from raftoral.machines import (
     access,
     children,
+    keys,
     layout,
     management,
     outbox,
@@ -36,7 +37,7 @@ GAP: Final = 2**20
 
 _NODES: Final = b"n/"
 _GONE: Final = b"x/"
-_KEPT: Final = (*catalog.PREFIXES, access.REVOKED, management.CODEC, _GONE)
+_KEPT: Final = (*catalog.PREFIXES, access.REVOKED, management.CODEC, *keys.KEPT, _GONE)
 """No tokens: some may have been revoked since the state was taken."""
 
 

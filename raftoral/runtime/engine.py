@@ -36,6 +36,7 @@ from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import joining
 from raftoral.runtime.cluster.admission import Admission
 from raftoral.runtime.cluster.conditions import Condition
+from raftoral.runtime.cluster.keys import Keys
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.names import Names
 from raftoral.runtime.cluster.seeds import Seeds
@@ -97,6 +98,7 @@ class Engine:
     host: Host
     services: Services
     _seeds: Seeds
+    _keys: Keys
 
     def __init__(
         self,
@@ -116,7 +118,9 @@ class Engine:
         codec = (
             KeyRing(config.encryption) if isinstance(config.encryption, str) else config.encryption
         )
-        self._sealer = None if codec is None else Sealer(codec, config.plain_cells)
+        if codec is not None:
+            Sealer(codec)  # A codec with an unusable digest fails before anything is opened.
+        self._codec = codec
         self.loader = Loader(registry)
         self.executors: dict[GroupId, Executor] = {}
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -314,8 +318,9 @@ class Engine:
             self.condition,
             self.wall,
         )
-        if self._sealer is not None:
-            self.services.routing.encryption.use(self._sealer)
+        self._keys = Keys(self.services.routing)
+        if self._codec is not None:
+            self._keys.use(self._codec, config.plain_cells)
         self.services.routing.serve("group.show", partial(serve_groups, self))
         self.services.routing.serve("group.lag", partial(serve_lag, self))
         self.services.routing.serve("node.busy", partial(serve_busy, self))
@@ -338,6 +343,7 @@ class Engine:
         self._admission.open(self.host)
         self._every(MANAGE_EVERY_S, self._manager.tick)
         self._every(EXECUTORS_EVERY_S, self._tick_executors)
+        self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
         self._every(WARN_EVERY_S, self._log_warnings)
         if self._tls is not None:
             self._take_revoked()
@@ -382,6 +388,7 @@ class Engine:
                 await self.services.routing.encryption.agreed()
             except Unavailable as error:
                 log.warning("this node cannot encrypt, so it starts no runs: %s", error)
+            await self._keys.report()
         for queue in self.loader.queues():
             self.services.permits.declare(queue)
         own = self.loader.python_definitions()

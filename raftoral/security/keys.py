@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import fcntl
 import hmac
 import json
 import os
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CodecFailed, UsageError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES: Final = 32
@@ -37,9 +41,9 @@ class Codec(Protocol):
 
 
 class KeyRing:
-    """The `Codec` of a file from `raftoral keys create`. Its last key encrypts, and all of them decrypt.
+    """The `Codec` of a file from `raftoral keys create`. All of its keys decrypt.
 
-    The file is read again when it changes. Raises `UsageError` if it holds no keys.
+    `encode` uses the last key; a node that is given the ring itself uses the newest that every node has. The file is read again when it changes. Raises `UsageError` if it holds no keys.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -49,8 +53,21 @@ class KeyRing:
 
     async def encode(self, data: bytes) -> bytes:
         """Return ``data`` encrypted with the newest key."""
+        return self.encrypt(self.ids()[-1], data)
+
+    @property
+    def path(self) -> Path:
+        """The key file."""
+        return self._path
+
+    def ids(self) -> list[bytes]:
+        """Return the ids of the keys that are in the file now, the oldest first; `CodecFailed` if it is unusable."""
         self._refresh()
-        head = next(reversed(self._keys)) + os.urandom(2 * NONCE_BYTES)
+        return [*self._keys]
+
+    def encrypt(self, key: bytes, data: bytes) -> bytes:
+        """Return ``data`` encrypted with a key that `ids` has just returned."""
+        head = key + os.urandom(2 * NONCE_BYTES)
         return head + self._cipher(head).encrypt(head[-NONCE_BYTES:], data, head)
 
     async def decode(self, data: bytes) -> bytes:
@@ -61,8 +78,8 @@ class KeyRing:
         self._refresh()
         if name not in self._keys:
             raise CodecFailed(
-                f"a value is encrypted with key {name.hex()}, which is not in {self._path}; copy the "
-                "newest key file there"
+                f"a value is encrypted with key {name.hex()}, which is not in {self._path}; add it "
+                f"with `raftoral keys merge {self._path} OTHER`, where OTHER is a key file that has it"
             )
         try:
             return self._cipher(head).decrypt(head[-NONCE_BYTES:], data[HEAD_BYTES:], head)
@@ -99,15 +116,72 @@ def create_ring(path: Path) -> None:
 
 
 def rotate_ring(path: Path) -> str:
-    """Add the key that encrypts from now on, and return its id. The others stay."""
-    digest_key, keys = _read(path)
-    while (name := os.urandom(ID_BYTES)) in keys:
-        pass
-    draft = path.with_name(f"{path.name}.new")
-    _write(draft, digest_key, {**keys, name: os.urandom(KEY_BYTES)})
-    draft.replace(path)
-    _sync_folder(path)
+    """Add a new last key, and return its id. The others stay."""
+    with _locked(path) as real:
+        digest_key, keys = _read(real)
+        while (name := os.urandom(ID_BYTES)) in keys:
+            pass
+        _replace(real, digest_key, {**keys, name: os.urandom(KEY_BYTES)})
     return name.hex()
+
+
+def merge_rings(path: Path, other: Path) -> list[str]:
+    """Add the keys of ``other`` that ``path`` lacks, and return their ids; `UsageError` for another ring.
+
+    An old key goes before the keys that followed it, so that it does not become the newest.
+    """
+    their_digest_key, theirs = _read(other)
+    with _locked(path) as real:
+        digest_key, keys = _read(real)
+        if digest_key != their_digest_key:
+            raise UsageError(f"{other} is from another `raftoral keys create` than {path}")
+        if differ := [name for name, key in theirs.items() if keys.get(name, key) != key]:
+            raise UsageError(
+                f"key {differ[0].hex()} differs in {path} and {other}; one of them is damaged"
+            )
+        order, before = [*keys], len(keys)
+        for name in reversed(theirs):
+            if name in keys:
+                before = order.index(name)
+            else:
+                order.insert(before, name)
+        if len(order) > len(keys):
+            _replace(real, digest_key, {name: keys.get(name) or theirs[name] for name in order})
+    return [name.hex() for name in order if name not in keys]
+
+
+@contextmanager
+def _locked(path: Path) -> Iterator[Path]:
+    """Yield the file that ``path`` names or links to; concurrent changes take turns, so that none loses a key."""
+    real = path.resolve() if path.is_symlink() else path
+    try:
+        folder = os.open(real.parent, os.O_RDONLY)
+    except OSError as error:
+        raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
+    try:
+        with suppress(OSError):  # Some network file systems cannot lock a folder.
+            fcntl.flock(folder, fcntl.LOCK_EX)
+        yield real
+    finally:
+        os.close(folder)
+
+
+def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
+    """Rewrite a key file atomically. It keeps its owner and mode: the node may run as another user."""
+    draft = path.with_name(f"{path.name}.{os.urandom(4).hex()}.new")
+    try:
+        _write(draft, digest_key, keys)
+        old, made = path.stat(), draft.stat()
+        if (old.st_uid, old.st_gid) != (made.st_uid, made.st_gid):
+            os.chown(draft, old.st_uid, old.st_gid)
+        draft.chmod(old.st_mode & 0o777)
+        draft.replace(path)
+    except OSError as error:
+        raise UsageError(f"cannot replace {path}: {error.strerror}") from None
+    finally:
+        with suppress(OSError):
+            draft.unlink()
+    _sync_folder(path)
 
 
 def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:

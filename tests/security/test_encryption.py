@@ -248,7 +248,7 @@ def test_without_its_keys_a_run_waits_and_nothing_plain_is_written(
                 await _until(node, "live", lambda v: v.status == "parked" and "keys" in v.reason)
         async with _node(data, old) as node:
             await node.signal("live", "go", "!")
-            await _until(node, "live", lambda v: "newest key file" in v.reason)
+            await _until(node, "live", lambda v: "raftoral keys merge" in v.reason)
             shutil.copy(keys, old)
             assert (await node.wait("live", 10)).result == f"{SECRET}!"
 

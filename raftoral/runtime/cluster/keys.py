@@ -1,0 +1,131 @@
+"""Reports the ids in this node's key file to group 0, and encrypts with a key that every node has.
+
+The replicated rules are in `raftoral.machines.keys`. Until an upgrade from release 0.3 is finished nothing is
+reported, and the last key of the file encrypts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import CodecFailed, RaftoralError
+from raftoral.formats import NEEDS
+from raftoral.ids import MANAGEMENT, NodeId
+from raftoral.machines import keys, management
+from raftoral.machines.commands import ReportKeys
+from raftoral.runtime.base.sealing import Sealer
+from raftoral.security.keys import KeyRing
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.security.keys import Codec
+
+log = logging.getLogger("raftoral.encryption")
+
+LOOK_EVERY_S: Final = 0.25
+
+
+class Keys:
+    """The keys of one node; all methods belong to the node's loop."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._ring: KeyRing | None = None
+        self._applied = -1
+        self._active: set[bytes] = set()
+        self._safe: set[bytes] = set()
+        """The active keys that every node has reported."""
+        self._reported: keys.Report | None = None
+        self._is_due = False
+
+    def use(self, codec: Codec, plain_cells: Collection[str]) -> None:
+        """Take this node's codec. A codec of the application chooses its own key."""
+        if type(codec) is KeyRing:
+            self._ring = codec
+            codec = _SharedRing(codec, self)
+        self._routing.encryption.use(Sealer(codec, plain_cells))
+
+    def choose(self, ring: KeyRing) -> bytes:
+        """Return the id of the key to encrypt with: the newest active one, preferably one that no node lacks."""
+        ids = ring.ids()
+        self._read()
+        for allowed in (self._safe, self._active or ids):
+            for key in reversed(ids):
+                if key in allowed:
+                    return key
+        raise CodecFailed(
+            f"{ring.path} has none of the cluster's active keys; add them with "
+            f"`raftoral keys merge {ring.path} OTHER`, where OTHER is the key file of another node"
+        )
+
+    def _read(self) -> None:
+        """Update what is known from group 0, if that has changed."""
+        topology, applied = self._routing.topology, self._routing.applied(MANAGEMENT)
+        if applied == self._applied:
+            return
+        nodes: list[NodeId] = [each.id for each in management.nodes(topology)]
+        known = keys.reports(topology, nodes)
+        self._applied, self._active = applied, {*keys.active(topology)}
+        self._safe = self._active & keys.shared(known.values())
+        self._reported = known.get(self._routing.node)
+        self._is_due = bool(keys.due(topology, nodes))  # The node that lacked a key has left.
+
+    # -------------------------------------------------------------- reporting
+    async def keep_reporting(self) -> None:
+        """Report each change of the key file, until cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            await self.report()
+
+    async def report(self) -> None:
+        """Report, if group 0 knows something else. `keep_reporting` retries a failure."""
+        if news := self._news():
+            try:
+                await self._routing.propose(MANAGEMENT, news.encode())
+            except RaftoralError as error:
+                log.debug("the keys of this node are not reported yet: %s", error)
+
+    def _news(self) -> ReportKeys | None:
+        topology, node = self._routing.topology, self._routing.node
+        if not management.codec_mark(topology):
+            return None
+        if management.cluster_format(topology) < NEEDS[ReportKeys.tag]:
+            return None
+        self._read()
+        own = self._own()
+        return ReportKeys(node, *own) if own != self._reported or self._is_due else None
+
+    def _own(self) -> keys.Report:
+        try:
+            self._routing.encryption.sealer()
+        except CodecFailed:
+            return keys.Report(keys.NONE, [])
+        if self._ring is None:
+            return keys.Report(keys.CUSTOM, [])
+        try:
+            return keys.Report(keys.FILE, self._ring.ids())
+        except CodecFailed:
+            return keys.Report(keys.FILE, [])
+
+
+class _SharedRing:
+    """The `Codec` of a key file whose key the cluster chooses."""
+
+    def __init__(self, ring: KeyRing, chooser: Keys) -> None:
+        self._ring, self._chooser = ring, chooser
+
+    async def encode(self, data: bytes) -> bytes:
+        """Return ``data`` encrypted."""
+        return self._ring.encrypt(self._chooser.choose(self._ring), data)
+
+    async def decode(self, data: bytes) -> bytes:
+        """Return ``data`` decrypted."""
+        return await self._ring.decode(data)
+
+    def digest(self, data: bytes) -> bytes:
+        """Return the ring's digest of ``data``."""
+        return self._ring.digest(data)
