@@ -28,6 +28,11 @@ Name = Annotated[
     str, typer.Option("--name", help="The new node's name; with TLS, that of its certificate.")
 ]
 
+_PARKS = (
+    "{} park before their next at_most_once step, which may have been done already; "
+    "`raftoral attention` lists them, and `raftoral resume RUN` runs the step"
+)
+
 
 def backup(file: File, node: Url = DEFAULT_URL) -> None:
     """Back up the whole cluster into a new file, while it goes on.
@@ -135,6 +140,7 @@ def restore(file: File, data: NewData, name: Name = "") -> None:
         except PeerError:  # A damaged chunk is met before the checksum at the end.
             raise CorruptionError(f"the backup {file} is damaged; use another one") from None
     print(f"{data} has the state of cluster {reader.head.cluster} at {_time(reader.head.at)}")
+    print(_PARKS.format("Live runs"))
     _say_next(data, identity)
 
 
@@ -177,6 +183,8 @@ def recover(
         made.rename(data)
     except OSError as error:
         fail(f"cannot rename {data}: {error.strerror}; the new data folder is {made}")
+    if not all(each.is_complete for each in recovery.found if each.group):
+        print(_PARKS.format("Live runs of groups with losses"))
     print(f"{old} is the old data folder; delete it when all is well")
     _say_next(data, identity)
 

@@ -134,7 +134,8 @@ def ask(step: Step, run: Run, event: ChildRequested) -> Run:
     policy = commands.JOIN
     if run.keys != run.generation:
         policy = commands.RESUME_ANEW if again.new_keys(step.txn, run) else commands.RESUME
-    begin = Begin(parent.child(), parent.encode(), event.name, event.version, given, policy=policy)
+    begin = Begin(parent.child(), parent.encode(), event.name, event.version, given)
+    begin = replace(begin, policy=policy, restored=run.restored)
     number = outbox.post(step, begin)
     if parent.awaited or event.close != "abandon":
         child = Child(begin.run_id, event.close, parent.awaited, parent.asked, number)

@@ -106,6 +106,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
     commands.SkipStep: lifecycle.skip,
     commands.Pause: lifecycle.pause,
     commands.Resume: lifecycle.resume,
+    commands.Grant: lifecycle.grant,
     commands.Park: lifecycle.park,
     commands.RetryRun: generations.retry,
     commands.Adopt: generations.adopt,

@@ -88,6 +88,8 @@ def ended(step: Step, run: Run, event: RunEnded) -> Run:
         ended_age=retention.age(step),
         reason="",
         paused=None,
+        user_paused=False,
+        needs_permit=False,
         fault="",
         behind=None,
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeVar
 
 from raftoral.errors import CorruptionError, UsageError
-from raftoral.machines import children, commands, cutting, layout, queued, repeats, runs
+from raftoral.machines import children, commands, cutting, layout, queued, repeats, restored, runs
 from raftoral.machines.events import Parked
 from raftoral.machines.growing import arrive, finish
 from raftoral.machines.runs import PARKED, PAUSED, RUNNING, TERMINATED
@@ -63,7 +63,7 @@ def _cancel(step: Step, run: Run, command: commands.Cancel) -> Result:
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
     if queued.waits(run):
-        _resume(step, run, commands.Resume(run.id))  # Else it could only end once it is its turn.
+        _release(step, _unparked(step, run))  # Else it could only end once it is its turn.
         run = found(step, run.id)
     arrive(step, run, without_fault(step, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
@@ -139,37 +139,82 @@ def pause(step: Step, command: commands.Pause) -> Result:
 
 def _pause(step: Step, run: Run, command: commands.Pause) -> Result:
     check_live(run)
-    if run.paused is not None:
+    separate = command.separate and bool(run.queue)
+    withdraws = separate and queued.waits(run)
+    if run.paused is not None and not withdraws:
         return ["ok", PAUSED]
     reason = check_reason(command.reason)
+    if withdraws:
+        queued.leave(step, run)
+    _hold(step, run, run._replace(user_paused=separate, needs_permit=withdraws), reason)
+    return ["ok", PAUSED]
+
+
+def _hold(step: Step, old: Run, run: Run, reason: str) -> None:
     paused = run._replace(
         paused=reason,
         status=status_of(run.owner, reason, run.fault),
         reason=reason if run.owner and not run.fault else run.reason,
     )
-    arrive(step, run, paused, history.Paused(reason))
-    return ["ok", PAUSED]
+    arrive(step, old, paused, history.Paused(reason))
 
 
 def resume(step: Step, command: commands.Resume) -> Result:
-    """Let a paused run go on."""
+    """Lift a pause. A run that waits in its queue, and is not paused by a user, starts before its turn."""
+    if step.origin is not None:
+        run = found(step, command.run_id)
+        if run.user_paused or run.needs_permit:
+            # A grant from a node that has not yet seen the end of the upgrade.
+            return grant(step, commands.Grant(run.id, command.request))
     return _asked(step, command, _resume)
 
 
 def _resume(step: Step, run: Run, _command: commands.Resume) -> Result:
     check_live(run)
-    if run.fault:
-        # Its code is tried again: it may have been slow only.
-        tried = without_fault(step, run)
-        runs.put(step.txn, tried, run)
-        step.events.append(Parked(tried))
-        run = tried
+    if queued.is_withdrawn(run) and not run.cancel_asked:
+        place = queued.ask(step, run, *run.queue[1:]).queue
+        run = _unparked(step, run)
+        _hold(step, run, run._replace(queue=place, user_paused=False), queued.reason_of(run))
+        return ["ok", status_of(run.owner, queued.reason_of(run))]
+    return [
+        "ok",
+        _release(step, _unparked(step, run, confirm=restored.is_confirmed_by_resume(run))),
+    ]
+
+
+def _unparked(step: Step, run: Run, *, confirm: bool = False) -> Run:
+    """Have the code of a run tried again: it may have been slow only. ``confirm`` clears `Run.restored`."""
+    if not (run.fault or confirm):
+        return run
+    tried = without_fault(step, run)._replace(restored=run.restored and not confirm)
+    runs.put(step.txn, tried, run)
+    step.events.append(Parked(tried))
+    return tried
+
+
+def _release(step: Step, run: Run) -> str:
+    """Lift both holds of a run; return its status."""
     if run.paused is None:
-        return ["ok", run.status]
-    status = status_of(run.owner, None)
-    resumed = run._replace(paused=None, status=status, reason="" if run.owner else run.reason)
+        return run.status
+    resumed = run._replace(
+        paused=None,
+        user_paused=False,
+        needs_permit=False,
+        status=status_of(run.owner, None, run.fault),
+        reason=run.fault if run.owner else run.reason,
+    )
     arrive(step, run, resumed, history.Resumed())
-    return ["ok", status]
+    return resumed.status
+
+
+def grant(step: Step, command: commands.Grant) -> Result:
+    """Start a run that waits for this permit; return a permit that its run no longer wants."""
+    run = found(step, command.run_id)
+    if not run.live or queued.is_withdrawn(run) or run.queue[:1] != (command.session,):
+        # A late copy of the request may have arrived after the run gave up its place.
+        queued.leave(step, run, command.session)
+        return ["ok", "returned"]
+    return ["ok", _release(step, run) if queued.waits(run) else run.status]
 
 
 def _asked(step: Step, command: C, change: Callable[[Step, Run, C], Result]) -> Result:

@@ -3,6 +3,10 @@
 Such a run is paused until its queue lets it go on. The queue is often in another group, so both talk by the
 outbox: nothing is lost, nothing counts twice. The permit belongs to the run and not to a node, so it needs
 no lease: however many owners the run has, it is one run.
+
+A run has two holds, and continues when both are lifted: it has its permit, and no user has paused it. A grant lifts
+only the first. Pausing a waiting run gives up its place, and resuming it asks for a new one. Entries of release 0.3
+set neither `Run.user_paused` nor `Run.needs_permit`; for those the reason of the pause identifies a waiting run.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import NOBODY
 from raftoral.machines import outbox, runs
-from raftoral.machines.commands import AskPermits
+from raftoral.machines.commands import AskPermits, Grant, Resume, decode
 from raftoral.machines.outbox import Say
 
 if TYPE_CHECKING:
@@ -27,7 +31,8 @@ REASON: Final = "it waits in queue "
 def ask(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
     """Return the run with a place in a queue, and ask there for its permit."""
     outbox.check_room(step.txn)
-    name = f"R{blake2b(f'{run.id} {step.index}'.encode(), digest_size=16).hexdigest()}"
+    again = f" {run.length}" if run.needs_permit else ""  # One entry may ask more than once.
+    name = f"R{blake2b(f'{run.id} {step.index}{again}'.encode(), digest_size=16).hexdigest()}"
     command = AskPermits(
         NOBODY, name, 1, [], [1], [queue], [key], [priority], [step.now], run_id=run.id
     )
@@ -42,18 +47,39 @@ def reason_of(run: Run) -> str:
 
 def waits(run: Run) -> bool:
     """Return whether a run waits in its queue."""
-    return bool(run.queue) and run.paused == reason_of(run)
+    return bool(run.queue) and not run.user_paused and run.paused == reason_of(run)
+
+
+def is_withdrawn(run: Run) -> bool:
+    """Return whether a run has given up its place, because a user paused it while it waited."""
+    return run.user_paused and run.needs_permit
+
+
+def lacks_permit(run: Run) -> bool:
+    """Return whether none of a run's code may take effect yet, because of its queue."""
+    return run.needs_permit or waits(run)
+
+
+def as_grant(message: bytes) -> bytes:
+    """Return the command of an outbox message, with a queue's grant as a `Grant`.
+
+    A queue does not know the cluster's format, so it posts the `Resume` that every release can read.
+    """
+    command = decode(message)
+    if isinstance(command, Resume):
+        return Grant(command.run_id, command.request).encode()
+    return message
 
 
 def ask_again(step: Step, run_id: RunId) -> None:
     """Ask for the permit of a live run once more; if it goes on already, it does."""
     run = runs.find(step.txn, run_id)
-    if run is not None and run.queue:
+    if run is not None and run.queue and not is_withdrawn(run):
         runs.put(step.txn, ask(step, run, *run.queue[1:]), run)
 
 
-def leave(step: Step, run: Run) -> None:
-    """Give back what a run has of its queue, if it has one: it has ended."""
+def leave(step: Step, run: Run, session: str = "") -> None:
+    """Give back the place or the permit of a run, if it has a queue; or those of an earlier ``session``."""
     if run.queue:
-        name, queue, *_ = run.queue
+        name, queue = session or run.queue[0], run.queue[1]
         outbox.post(step, Say(queue, AskPermits(NOBODY, name, 2, ended=[name]).encode()))

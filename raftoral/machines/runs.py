@@ -144,6 +144,12 @@ class Run(NamedTuple):
     """Whether its values are sealed by a codec. Its input decides that, once."""
     planned: tuple[Millis, ...] = ()
     """Those of its ``losses`` that were no crashes; `raftoral.machines.owners.planned_losses` knows of all."""
+    user_paused: bool = False
+    """Whether ``paused`` is a user's pause of a run that has a queue; see `raftoral.machines.queued`."""
+    needs_permit: bool = False
+    """Whether it was paused while it waited in its queue, and has not been granted a permit since."""
+    restored: bool = False
+    """Whether the end of its history may be lost; see `raftoral.machines.restored`."""
 
     @property
     def live(self) -> bool:

@@ -182,6 +182,7 @@ def _new(step: Step, command: commands.StartRun, old: Run | None, generation: in
         retention=command.retention if old is None else max(command.retention, old.retention),
         id_retention=command.id_retention,
         encrypted=may_be_sealed(command.input) and bool(history.sealed_in(value_of(command.input))),
+        restored=command.restored,
     )
 
 

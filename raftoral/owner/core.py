@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert
 from raftoral.convert import result_as
 from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
-from raftoral.machines import again, callbacks, owners, queued, runs
+from raftoral.machines import again, callbacks, owners, queued, restored, runs
 from raftoral.machines.commands import SetAside, Settle
 from raftoral.owner import deciding
 from raftoral.owner.flight import InFlight
@@ -634,13 +634,15 @@ class RunOwner:
             if replay is not None:
                 replay.changed.clear()  # A new owner looks at everything.
             return NOTHING
-        if self.leaving or queued.waits(self.run):
+        if self.leaving or queued.lacks_permit(self.run):
             return NOTHING
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
         bug = self.bug()
         if bug and self.run.encrypted:
             bug = WITHHELD
+        if self.run.restored and not bug:
+            bug = self._may_repeat()
         if bug != self.run.fault and self._parking != bug:
             self._parking = bug
             return Ready(park=bug)
@@ -721,6 +723,23 @@ class RunOwner:
             return ""
         words = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
         return words or ("" if self._losses == () else self._deadly(self.replay))
+
+    def _may_repeat(self) -> str:
+        """Return why a restored run parks: it is about to start an ``at_most_once`` step. Else an empty text."""
+        if self.replay is None:
+            return self.run.fault if restored.is_parked(self.run) else ""
+        if self.run.paused is not None and not restored.is_parked(self.run):
+            return ""
+        for wait in self.replay.waits.values():
+            if (
+                isinstance(wait, ComputeWait)
+                and wait.effect.options.once
+                and wait.asked != wait.attempt
+                and not wait.cancelling
+                and self.answered(wait.path, wait.call) is None
+            ):
+                return restored.reason(wait.effect.call.activity, wait.path)
+        return ""
 
     def _deadly(self, replay: Replay) -> str:
         """Return the step that seems to end one owner after another; empty if there is none."""
@@ -1072,7 +1091,7 @@ class RunOwner:
         """Return whether its generators may be dropped: it only waits for time or for others."""
         if self.leaving or self._attempts or self._answers or self._flight or self._takers:
             return False
-        if queued.waits(self.run) or not self.run.owner:
+        if queued.lacks_permit(self.run) or not self.run.owner:
             return True
         if self.replay is None:
             return bool(self.stuck or self.missing)

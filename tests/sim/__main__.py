@@ -13,8 +13,9 @@ from tests.sim.mutants import MUTANTS
 from tests.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
 from tests.sim.stack.layer import GROUPS, ROUTINE, WORKFLOWS
 from tests.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
+from tests.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
 
-LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE)}
+LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE, OPERATIONS)}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -31,7 +32,7 @@ def main(arguments: list[str] | None = None) -> int:
         choices=tuple(LAYERS),
         default=CONSENSUS.name,
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
-        "long activities under planned work",
+        "long activities under planned work; pauses, restored runs and keys",
     )
     parser.add_argument(
         "--spread",
@@ -47,6 +48,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, WORKFLOWS) for each in OWNER_MUTANTS]
         planned += [(each, GROUPS) for each in MOVE_MUTANTS]
         planned += [(each, ROUTINE) for each in ROUTINE_MUTANTS]
+        planned += [(each, OPERATIONS) for each in OPERATION_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
         _say(f"seed {seed}")

@@ -87,7 +87,8 @@ class Recovery:
 
     def make_folder(self, folder: Path, name: str) -> Identity:
         """Make the data folder of a new cluster's first node; see `raftoral.runtime.backup.refounding`."""
-        return make_folder(folder, self._groups(), name)
+        complete = {each.group for each in self.found if each.is_complete}
+        return make_folder(folder, self._groups(), name, complete)
 
     def _open(self, folder: Path) -> None:
         if not (folder / "db").is_dir():

@@ -9,31 +9,38 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
+import time
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftoral.errors import StorageFailed, UsageError
-from raftoral.ids import MANAGEMENT
+from raftoral.ids import MANAGEMENT, GroupId, Millis
+from raftoral.machines import restored
 from raftoral.machines.refounding import refound
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from raftoral.storage.backup import Place
     from raftoral.storage.base import NodeStore
 
 
 def make_folder(
-    folder: Path, groups: Iterable[tuple[Place, Iterable[bytes]]], name: str
+    folder: Path,
+    groups: Iterable[tuple[Place, Iterable[bytes]]],
+    name: str,
+    complete: Collection[GroupId] = (),
 ) -> Identity:
     """Make the data folder of a new cluster's first node; return who it is.
 
     ``groups`` are the states as chunks, in the order of `raftoral.storage.snapshots`. An empty ``name``
-    gives the node the usual one. Raises `UsageError` if there is anything in ``folder``,
+    gives the node the usual one. Live runs are marked (`raftoral.machines.restored`), except in the
+    ``complete`` groups, which have lost nothing. Raises `UsageError` if there is anything in ``folder``,
     `StorageFailed`, and whatever ``groups`` raises; then there is no folder.
     """
     check_free(folder)
@@ -43,7 +50,7 @@ def make_folder(
     except OSError as error:
         raise StorageFailed(f"cannot write to {folder.parent}: {error.strerror}") from None
     try:
-        identity = _fill(draft, groups, name)
+        identity = _fill(draft, groups, name, complete)
         draft.rename(folder)  # It may take the place of an empty folder, and of nothing else.
         _sync(folder.parent)
     except OSError as error:
@@ -59,13 +66,19 @@ def check_free(folder: Path) -> None:
         raise UsageError(f"there is something in {folder} already; choose a new folder")
 
 
-def _fill(draft: Path, groups: Iterable[tuple[Place, Iterable[bytes]]], name: str) -> Identity:
+def _fill(
+    draft: Path,
+    groups: Iterable[tuple[Place, Iterable[bytes]]],
+    name: str,
+    complete: Collection[GroupId],
+) -> Identity:
     store = RocksNodeStore(draft)
     try:
         for place, chunks in groups:
             _take(store, place, chunks)
         if MANAGEMENT not in store.groups():
             raise UsageError("group 0 is missing, which knows the workflows and the groups")
+        _mark(store, complete)
         cluster = os.urandom(8).hex()
         zero = store.group(MANAGEMENT)
         node = refound(zero.machine, zero.applied, cluster, name)
@@ -78,6 +91,21 @@ def _fill(draft: Path, groups: Iterable[tuple[Place, Iterable[bytes]]], name: st
     finally:
         store.close()
     return identity
+
+
+def _mark(store: NodeStore, complete: Collection[GroupId]) -> None:
+    """Mark the runs that the lost cluster may have continued or started."""
+    groups = [group for group in store.groups() if group != MANAGEMENT]
+    if all(group in complete for group in groups):
+        return
+    now = Millis(time.time_ns() // 1_000_000)
+    for group in groups:
+        kept = store.group(group)
+        live = () if group in complete else restored.mark_runs(kept.machine)
+        # A complete group may have asked an incomplete one for a run, and now asks again.
+        for _ in chain(live, restored.mark_starts(kept.machine, now)):
+            kept.stage()
+            store.flush(sync=False)
 
 
 def _take(store: NodeStore, place: Place, chunks: Iterable[bytes]) -> None:

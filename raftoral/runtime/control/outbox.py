@@ -25,9 +25,11 @@ from raftoral.errors import (
     Unavailable,
     UnknownRun,
 )
-from raftoral.machines import children, outbox
+from raftoral.formats import NEEDS
+from raftoral.machines import children, management, outbox, queued
 from raftoral.machines.commands import (
     Delivered,
+    Grant,
     Many,
     NotBegun,
     OutboxDone,
@@ -243,6 +245,8 @@ class _Lane:
         """Return the command that carries a message, or what is known without carrying it."""
         match message:
             case Say(command=command):
+                if management.cluster_format(self._source.routing.topology) >= NEEDS[Grant.tag]:
+                    command = queued.as_grant(command)
                 return Delivered(self._source.group, number, self._source.low(), command)
             case Begin():
                 return await self._begin(number, message)
@@ -276,6 +280,7 @@ class _Lane:
             if encrypted and isinstance(error, InvalidInput):
                 return _refused(number, begin, InvalidInput(f"its input does not fit; {WITHHELD}"))
             return _refused(number, begin, error)
+        start = replace(start, restored=begin.restored)
         return Delivered(self._source.group, number, self._source.low(), start.encode())
 
     async def _is_there(self, run_id: RunId) -> bool:

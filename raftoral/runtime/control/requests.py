@@ -22,9 +22,11 @@ from raftoral.errors import (
     UnknownDefinition,
     UnknownRun,
     UpdateRefused,
+    UsageError,
 )
+from raftoral.formats import NEEDS
 from raftoral.ids import Epoch
-from raftoral.machines import mail, runs
+from raftoral.machines import mail, management, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     JOIN,
@@ -210,7 +212,13 @@ class Requests:
     ) -> None:
         """Let a run begin nothing more."""
         chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Pause(chosen, reason, request or self._unique()), by)
+        separate = management.cluster_format(self._routing.topology) >= NEEDS["pause.separate"]
+        if not separate and (queue := (await self._lookup.show(chosen)).queue):
+            raise UsageError(
+                f"run {run_id} waits in queue {queue}, and cannot be paused there until the upgrade is "
+                "finished; `raftoral upgrade` shows what is missing"
+            )
+        await self._say(chosen, Pause(chosen, reason, request or self._unique(), separate), by)
 
     async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
         """Let a paused run go on."""
