@@ -334,7 +334,8 @@ def _canonical_map(
 
 def _to_ext(value: object) -> msgpack.ExtType:
     if isinstance(value, Decimal):
-        return msgpack.ExtType(_DECIMAL, _decimal_text(value).encode())
+        # Its constructor checks what is known here, and takes longer than all the rest.
+        return tuple.__new__(msgpack.ExtType, (_DECIMAL, _decimal_text(value).encode()))
     if isinstance(value, Money):
         return msgpack.ExtType(_MONEY, f"{value.currency}{_decimal_text(value.amount)}".encode())
     if isinstance(value, timedelta):
@@ -361,9 +362,10 @@ def _to_ext(value: object) -> msgpack.ExtType:
 def _decimal_text(number: Decimal) -> str:
     if not number.is_finite():
         raise _Unfit(f"is {number}, which is no number to store")
-    if len(number.as_tuple().digits) > EXACT.prec:
+    text = str(number)
+    if len(text) > EXACT.prec and len(number.as_tuple().digits) > EXACT.prec:
         raise _Unfit(f"has more than {EXACT.prec} significant digits")
-    return str(number)
+    return text
 
 
 def _from_ext(code: int, data: bytes) -> Any:

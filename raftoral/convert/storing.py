@@ -296,7 +296,7 @@ def _huge(value: int) -> Any:
 def _decimal(value: Decimal) -> Any:
     if not value.is_finite():
         raise Unfit(f"{value} is not a number that can be stored; use None")
-    fits = len(value.as_tuple().digits) <= EXACT.prec
+    fits = len(str(value)) <= EXACT.prec or len(value.as_tuple().digits) <= EXACT.prec
     if type(value) is JsonNumber:
         return tagged(NUMBER, Decimal(value) if fits else str(value))
     return Decimal(value) if fits else tagged("$decimal", str(value))
