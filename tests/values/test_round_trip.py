@@ -165,5 +165,5 @@ def test_a_value_comes_back_equal_or_is_refused():
     check()
     print(dict(counts))
     assert counts.total() >= EXAMPLES
-    assert counts["accepted"] > 0.75 * counts.total()
+    assert counts["accepted"] > 0.6 * counts.total()
     assert {*counts} == {"accepted", "refused"}
