@@ -14,7 +14,7 @@ import functools
 import os
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, overload
 
 from raftoral.api.roles import Startup, startup
 from raftoral.api.workers import SharedNode
@@ -146,8 +146,8 @@ class BlockingNode(BlockingCalls):
         self, workflow: str | Workflow[Any, Any] | None = None, /, *args: Any, **options: Any
     ) -> Self | BlockingRun[Any]:
         """Start the node, or a run of a workflow; see `Node.start`."""
-        if workflow is not None:
-            return super().start(workflow, *args, **options)
+        if workflow is not None or args or options:
+            return super().start(cast("Any", workflow), *args, **options)
         with self._lock():
             if self._loop is not None and not self._is_forked():
                 raise UsageError("this node is already started")

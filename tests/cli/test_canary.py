@@ -95,7 +95,7 @@ def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     assert (found["canary"]["failed"], found["baseline"]["completed"]) == (4, 8)
     assert main(["versions"]) == main(["attention"]) == 0
     assert capsys.readouterr().out.count(why) == 2
-    assert why in httpx.get(f"{node.url}/").text
+    assert why in httpx.get(f"{node.url}/", headers={"x-raftoral-fresh": "1"}).text
     assert main(["versions", "retire", "price@2"]) == 0
     assert "checkout@1 still calls price@2" in capsys.readouterr().out
     assert node.attention().rollbacks == []

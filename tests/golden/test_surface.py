@@ -22,10 +22,13 @@ SUPERSEDED = {
 }
 """Where a later release contradicts an earlier one, the later one is kept. docs/upgrade.md lists these."""
 
+GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"
+"""A request without fields gets a schema of its own with its first optional one."""
+
 
 def unexplained(release, losses):
     """Return the losses that no later release accounts for, one a line."""
-    known = SUPERSEDED.get(release.name, ())
+    known = [*SUPERSEDED.get(release.name, ()), GAINED_FIELDS]
     return "\n".join(loss for loss in losses if not any(re.fullmatch(k, loss) for k in known))
 
 
