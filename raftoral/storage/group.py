@@ -22,6 +22,7 @@ from raftoral.ids import NOBODY, GroupId, Index, NodeId, Term
 from raftoral.kv import Overlay, prefix_end
 from raftoral.raft.messages import ConfState, EntryKind, HardState, Snapshot, SnapshotMeta
 from raftoral.storage import records
+from raftoral.storage.fronts import Fronts
 from raftoral.storage.log import StoredLog
 from raftoral.storage.snapshots import SnapshotExport, SnapshotImport
 
@@ -63,7 +64,7 @@ class GroupStore:
 
     def abandon(self) -> None:
         """Drop the cache and an import under way; `NodeStore.drop` calls it."""
-        self._machine.cache.clear()
+        self._machine.forget()
         if self._importing is not None:
             self._importing.abort()
 
@@ -96,7 +97,7 @@ class GroupStore:
         """Let the machine live in one of the two ranges; the other one is for imports."""
         self._range = which
         self._machine.prefix = self._prefix + records.MACHINES[which]
-        self._machine.cache.clear()
+        self._machine.forget()
         self._spare = self._prefix + records.MACHINES[1 - which]
 
     def _clear_spare(self) -> None:
@@ -352,6 +353,11 @@ class _MachineRange:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self.cache: dict[bytes, bytes | None] = {}
+        self._fronts = Fronts()
+
+    def forget(self) -> None:
+        self.cache.clear()
+        self._fronts.clear()
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.cache:
@@ -363,6 +369,7 @@ class _MachineRange:
         return value
 
     def collect(self, writes: Mapping[bytes, bytes | None], batch: Batch) -> None:
+        self._fronts.write(writes)
         for key, value in writes.items():
             if value is None:
                 batch.delete(self.prefix + key)
@@ -380,13 +387,13 @@ class _MachineRange:
     def scan(
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        low = self.prefix + prefix
-        high = prefix_end(low)
-        assert high is not None, "a machine's range never ends in 0xff"
-        if start and not reverse:
-            low = max(low, self.prefix + start)
-        elif start:
-            high = min(high, self.prefix + start + b"\0")
+        return self._fronts.scan(self, prefix, start, reverse=reverse)
+
+    def between(
+        self, low: bytes, high: bytes | None, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        end = prefix_end(self.prefix) if high is None else self.prefix + high
+        assert end is not None, "a machine's range never ends in 0xff"
         cut = len(self.prefix)
-        for key, value in self._disk.scan(low, high, reverse=reverse):
+        for key, value in self._disk.scan(self.prefix + low, end, reverse=reverse):
             yield key[cut:], value

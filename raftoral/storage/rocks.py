@@ -287,7 +287,9 @@ def _scan(
 def _open(folder: Folder) -> Rdict:
     try:
         cut(Path(folder.database))
-        database = Rdict(folder.database, _options(create=folder.synced == 0))
+        options = _options(create=folder.synced == 0)
+        # Without the column family, rocksdict takes its options from the last start's file, which has no filter.
+        database = Rdict(folder.database, options, column_families={"default": options})
     except Exception as error:
         raise _translated(folder.path, error) from error
     found = database.latest_sequence_number()
