@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import bare
 from raftoral.ids import Millis, RunId
@@ -22,6 +22,14 @@ if TYPE_CHECKING:
     from raftoral.machines.commands import CountRuns
     from raftoral.machines.runs import Run
     from raftoral.machines.step import Step
+
+
+class Range(NamedTuple):
+    """The runs of one facet that started in a period; its bounds are those of `Filter`."""
+
+    facet: bytes
+    started_from: int | None = None
+    started_before: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +76,10 @@ class Filter:
             return layout.facet("status", self.status)
         return layout.EVERYTHING
 
+    def range(self) -> Range:
+        """Return the narrowest range that holds all wanted runs."""
+        return Range(self.facet(), self.started_from, self.started_before)
+
 
 EVERY: Final = Filter()
 
@@ -80,7 +92,12 @@ def newest_first(
     ``before`` is when a run started, and its id; it need not be a run of this group. The caller
     asks `Filter.fits` of each, and may pause between any two.
     """
-    prefix = layout.LISTS + wanted.facet()
+    return runs_in(reader, wanted.range(), before)
+
+
+def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) -> Iterator[Run]:
+    """Yield the runs of a range, as `newest_first` does."""
+    prefix = layout.LISTS + wanted.facet
     start = b""
     if before is not None:
         start = prefix + layout.u64(before[0]) + before[1].encode()

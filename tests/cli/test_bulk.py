@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from datetime import UTC, datetime
 from io import StringIO
 from typing import TYPE_CHECKING
 
@@ -11,9 +12,13 @@ import pytest
 
 from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
+from raftoral.codec import pack
 from raftoral.errors import InvalidInput
+from raftoral.machines import search
+from raftoral.machines.listing import Filter, Range
 from raftoral.runtime.visibility import counts
 from raftoral.runtime.visibility.filters import Where
+from raftoral.runtime.visibility.planning import sources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -85,7 +90,9 @@ def test_a_filter_has_ranges_alternatives_and_errors(client: Client) -> None:
 
 def test_a_time_is_not_looked_up_by_its_text() -> None:
     """The index has the bytes of the time."""
-    assert Where('cells.due == "2026-01-01T00:00Z" and cells.a == "b"').equal == {"cells.a": "b"}
+    where = Where('cells.due == "2026-01-01T00:00Z"')
+    instant = pack(datetime(2026, 1, 1, tzinfo=UTC))
+    assert Range(search.facet("due", instant)) in sources(Filter(), where, 0, None)
 
 
 def test_counts_are_those_of_the_lists(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from raftoral.storage import fronts
 from raftoral.storage.rocks import RocksNodeStore
 
 
-class Tombstones:
+class _Tombstones:
     """A disk that never compacts, and counts the deleted keys that scans step over."""
 
     def __init__(self):
@@ -50,7 +50,7 @@ class Tombstones:
 @pytest.mark.parametrize("priorities", [1, 3])
 def test_a_queue_steps_over_no_more_tombstones_than_it_has_calls(reverse, backlog, priorities):
     """Also if urgent calls overtake, and among the scans of many runs. Without fronts it is two million."""
-    disk, random, queue = Tombstones(), Random(1), b"q/w/the queue/"
+    disk, random, queue = _Tombstones(), Random(1), b"q/w/the queue/"
     for number in range(2_000 + backlog):
         disk.write(queue + bytes([random.randrange(priorities)]) + u64(number), b"")
         if number >= backlog:
@@ -66,7 +66,7 @@ def test_scans_yield_the_same_with_fronts(seed, monkeypatch):
     """Whatever is written, dropped and paused in between."""
     monkeypatch.setattr(fronts, "KEYS_MAX", 1 + seed % 5)
     monkeypatch.setattr(fronts, "FRONTS_MAX", 2 + seed)
-    disk, model, random, paused = Tombstones(), MemoryKeyValue(), Random(seed), []
+    disk, model, random, paused = _Tombstones(), MemoryKeyValue(), Random(seed), []
 
     def word(least, most):
         return bytes(random.choices(b"\0a\xff", k=random.randint(least, most)))

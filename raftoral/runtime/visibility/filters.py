@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, get_args
 
 from raftoral.errors import InvalidInput
 from raftoral.lang import ast
@@ -32,6 +32,7 @@ Test: TypeAlias = "Callable[[RunView, int], bool]"
 
 LENGTH_MAX: Final = 2_000
 DEPTH_MAX: Final = 100
+ALTERNATIVES_MAX: Final = 256
 CELL: Final = "cells."
 _FIELDS: Final[dict[str, tuple[type, Callable[[RunView, int], object]]]] = {
     "id": (str, lambda run, _: run.id),
@@ -55,6 +56,15 @@ _EXAMPLES: Final = {
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "==": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
+_OPPOSITES: Final = {"<": ">=", "<=": ">", ">": "<=", ">=": "<"}
+
+
+class Condition(NamedTuple):
+    """A field is ``in`` some values, or is compared by order with one. Times are in milliseconds."""
+
+    field: str
+    sign: str
+    values: list[Any]
 
 
 class Where:
@@ -66,8 +76,6 @@ class Where:
         self.ranged: set[str] = set()
         """Those of them that it compares by order."""
         self.reads_step = False
-        self.equal: dict[str, Any] = {}
-        """What all wanted runs have, so that an index can find them."""
         if len(text) > LENGTH_MAX:
             raise InvalidInput(f"a filter has at most {LENGTH_MAX:,} characters")
         diagnostics, tree = Diagnostics(), None
@@ -75,9 +83,11 @@ class Where:
             tree = parse_expression(Source("", text), diagnostics)
         if tree is None or diagnostics.has_errors:
             raise _wrong(diagnostics.all()[0].message)
-        self.fits = self._test(tree, 0, always=True)
+        self.fits = self._test(tree, 0)
+        self.alternatives = _alternatives(tree)
+        """Each wanted run meets all conditions of one of these; an index can find it by them."""
 
-    def _test(self, node: ast.Expr, depth: int, *, always: bool = False) -> Test:
+    def _test(self, node: ast.Expr, depth: int) -> Test:
         match node:
             case _ if depth > DEPTH_MAX:
                 raise _wrong("it is nested too deeply")
@@ -92,22 +102,19 @@ class Where:
                     ast.Unary(span, "not", ast.Binary(span, "==", left, right)), depth
                 )
             case ast.Binary(_, "and" | "or" as word, left, right):
-                both = [
-                    self._test(each, depth + 1, always=always and word == "and")
-                    for each in (left, right)
-                ]
+                both = [self._test(each, depth + 1) for each in (left, right)]
                 return lambda run, now: (all if word == "and" else any)(
                     each(run, now) for each in both
                 )
             case ast.Binary(_, "in", left, ast.ListOf(_, items)):
-                tests = [self._comparison("==", left, each, always=False) for each in items]
+                tests = [self._comparison("==", left, each) for each in items]
                 return lambda run, now: any(each(run, now) for each in tests)
             case ast.Binary(_, sign, left, right) if sign in _OPERATORS:
-                return self._comparison(sign, left, right, always=always)
+                return self._comparison(sign, left, right)
             case _:
                 raise _wrong("each part compares a field with a value")
 
-    def _comparison(self, sign: str, left: ast.Expr, right: ast.Expr, *, always: bool) -> Test:
+    def _comparison(self, sign: str, left: ast.Expr, right: ast.Expr) -> Test:
         match left:
             case ast.Member(base=ast.Name(_, "cells"), name=cell):
                 name, wanted = CELL + cell.text, _literal(right)
@@ -120,13 +127,45 @@ class Where:
                 self.reads_step |= name == "step"
             case _:
                 raise _wrong(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
-        # An index knows bytes. Equal numbers may have other ones, and so has a time and its text.
-        if always and sign == "==" and isinstance(wanted, str) and _millis(wanted) is None:
-            self.equal[name] = wanted
         return lambda run, now: _holds(sign, read(run, now), wanted)
 
 
 where_of: Final = lru_cache(64)(Where)
+
+
+def _alternatives(node: ast.Expr, *, negated: bool = False) -> list[list[Condition]]:
+    """Return a checked filter in disjunctive normal form, less the conditions that no index can use."""
+    match node:
+        case ast.Unary(_, "not", operand):
+            return _alternatives(operand, negated=not negated)
+        case ast.Binary(_, "and" | "or" as word, left, right):
+            these, those = (_alternatives(each, negated=negated) for each in (left, right))
+            if (word == "or") != negated:
+                return these + those
+            if len(these) * len(those) > ALTERNATIVES_MAX:
+                return min(these, those, key=len)
+            return [one + other for one in these for other in those]
+        case ast.Binary(_, sign, left, right):
+            literals = right.items if isinstance(right, ast.ListOf) else [right]
+            return [_conditions(sign, left, [*map(_literal, literals)], negated=negated)]
+        case _:
+            return [[]]
+
+
+def _conditions(sign: str, left: ast.Expr, values: list[Any], *, negated: bool) -> list[Condition]:
+    if sign in ("==", "!=", "in"):
+        sign, negated = "in", negated != (sign == "!=")
+    match left:
+        case ast.Name(_, "status") if sign == "in" and negated:
+            return [Condition("status", sign, [*{*get_args(Status)} - {*values}])]
+        case ast.Name(_, "started" | "age" as name) if sign != "in" and negated:
+            return [Condition(name, _OPPOSITES[sign], [_typed(name, values[0])])]
+        case ast.Name(_, name) if not negated:
+            return [Condition(name, sign, [_typed(name, each) for each in values])]
+        case ast.Member(name=cell) if not negated:
+            return [Condition(CELL + cell.text, sign, values)]
+        case _:
+            return []
 
 
 def _cell(name: str, run: RunView, _now: int) -> object:
@@ -153,14 +192,15 @@ def _typed(name: str, value: Any) -> Any:
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
         raise _wrong(f"a status is one of {', '.join(get_args(Status))}")
-    if kind is datetime and isinstance(value, str) and (at := _millis(value)) is not None:
+    if kind is datetime and isinstance(value, str) and (at := instant_in(value)) is not None:
         return at
     if type(value) is not kind:
         raise _wrong(f"{name} is compared with {_EXAMPLES[kind]}")
     return value
 
 
-def _millis(text: str) -> int | None:
+def instant_in(text: str) -> int | None:
+    """Return the milliseconds since 1970 of a text that is a time."""
     with suppress(ValueError, OverflowError):
         at = datetime.fromisoformat(text)
         return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))

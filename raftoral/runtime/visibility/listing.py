@@ -10,24 +10,25 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from heapq import merge
-from itertools import chain, islice, repeat
+from itertools import chain, groupby, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.codec import pack, pack_message
+from raftoral.codec import pack_message
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.formats import OLDEST
 from raftoral.ids import Millis, RunId
 from raftoral.machines import listing, management
-from raftoral.machines.listing import Filter
+from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.pages import Place, place_of
 from raftoral.runtime.views import RunView, plain_run, run_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 
     from raftoral.ids import GroupId, NodeId
+    from raftoral.kv import Reader
     from raftoral.machines.runs import Run
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.visibility.filters import Where
@@ -82,7 +83,7 @@ class Listing:
     ) -> list[RunView]:
         """Return the newest runs of some groups that are here."""
         encryption = self._routing.encryption
-        wanted, where = _narrowed(wanted)
+        where = _where(wanted)
         if (
             where
             and where.ranged
@@ -115,14 +116,9 @@ class Listing:
         # A short list is for people, who do not notice pauses in which commits go first. Long ones are for programs.
         wake = not where and limit <= 100
         pause, each = (0.001, 4) if wake else (0, LIST_SLICE)
-        scans = []
-        for group, state in states.items():
-            scan = zip(repeat(group), listing.newest_first(state, wanted, behind), strict=False)
-            scans.append(chain([*islice(scan, 1)], scan))
-            if len(scans) % each == 0:
-                await asyncio.sleep(pause)
-                self._routing.check_here(groups)
-        runs = merge(*scans, key=_place_of, reverse=True)
+        runs = await self._candidates(
+            states, self._sources(wanted, where, now), behind, pause, each
+        )
         found: list[RunView] = []
         for seen, (group, read) in enumerate(runs, start=1):
             if where and where.reads_step and read.live:
@@ -144,6 +140,40 @@ class Listing:
                 await asyncio.sleep(pause)  # A long list must not hold up heartbeats.
                 self._routing.check_here(groups)
         return found
+
+    def _sources(self, wanted: Filter, where: Where | None, now: Millis) -> Sequence[Range | RunId]:
+        """Return the ranges of indexes, and the single runs, among which all wanted runs are."""
+        if where is None or wanted.cells:
+            return [wanted.range()]
+        from raftoral.runtime.visibility.planning import sources
+
+        encryption, sealer = self._routing.encryption, None
+        if where.cells and encryption.is_on:
+            sealer = encryption.sealer()
+        return sources(wanted, where, now, sealer)
+
+    async def _candidates(
+        self,
+        states: dict[GroupId, Reader],
+        sources: Sequence[Range | RunId],
+        behind: Place | None,
+        pause: float,
+        each: int,
+    ) -> Iterator[tuple[GroupId, Run]]:
+        """Return the runs of all sources in the order of a list, each once. Pauses after ``each`` seeks."""
+        scans: list[Iterable[tuple[GroupId, Run]]] = []
+        seeks = 0
+        for source in sources:
+            is_id = isinstance(source, str)
+            for group in {self._routing.group_of(str(source))} & {*states} if is_id else states:
+                scan = zip(repeat(group), _runs_of(states[group], source, behind), strict=False)
+                if first := [*islice(scan, 1)]:
+                    scans.append(chain(first, scan))
+                if (seeks := seeks + 1) % each == 0:
+                    await asyncio.sleep(pause)
+                    self._routing.check_here([*states])
+        runs = merge(*scans, key=_place_of, reverse=True)
+        return runs if len(sources) == 1 else (next(same) for _, same in groupby(runs, _place_of))
 
     async def _newest_of(
         self, node: NodeId, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
@@ -187,6 +217,13 @@ def check_upgraded(routing: Routing, what: str) -> None:
         raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
 
 
+def _runs_of(state: Reader, source: Range | RunId, behind: Place | None) -> Iterator[Run]:
+    if isinstance(source, Range):
+        yield from listing.runs_in(state, source, behind)
+    elif (run := find(state, source)) and (behind is None or (run.started_at, run.id) < behind):
+        yield run
+
+
 def _place_of(pair: tuple[GroupId, Run]) -> Place:
     return Place(pair[1].started_at, pair[1].id)
 
@@ -202,20 +239,9 @@ def _plain(wanted: Filter) -> Value:
     }
 
 
-def _narrowed(wanted: Filter) -> tuple[Filter, Where | None]:
-    """Return a filter with what an index can find of its text, and the test of the whole text."""
+def _where(wanted: Filter) -> Where | None:
     if not wanted.where:
-        return wanted, None
-    from raftoral.runtime.visibility.filters import CELL, where_of  # Late: it loads the parser.
+        return None
+    from raftoral.runtime.visibility.filters import where_of  # Late: it loads the parser.
 
-    where = where_of(wanted.where)
-    status, name = (
-        wanted.status or where.equal.get("status"),
-        wanted.name or where.equal.get("workflow"),
-    )
-    cells = {
-        key.removeprefix(CELL): pack(value)
-        for key, value in where.equal.items()
-        if key.startswith(CELL)
-    }
-    return replace(wanted, status=status, name=name, cells=cells | wanted.cells), where
+    return where_of(wanted.where)

@@ -1,0 +1,155 @@
+"""Chooses the indexes that a filter is answered from.
+
+A plan may hold runs that are not wanted, since each is tested afterwards. It must never lack a wanted one.
+"""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import pack
+from raftoral.errors import InvalidInput, RaftoralError
+from raftoral.ids import RunId
+from raftoral.machines import layout, runs, search
+from raftoral.machines.listing import Range
+from raftoral.runtime.visibility.filters import CELL, Condition, instant_in
+from raftoral.values import EXACT, Money, instant_of, millis_of
+
+if TYPE_CHECKING:
+    from raftoral.machines.listing import Filter
+    from raftoral.runtime.base.sealing import Sealer
+    from raftoral.runtime.visibility.filters import Where
+
+FACETS_MAX: Final = 2_000
+"""The values of a cell are looked up in its index if they have at most so many stored forms."""
+
+_NEVER: Final = 2**63
+_WITH_ERROR: Final = frozenset(runs.ENDED) - {runs.COMPLETED}
+_WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
+
+
+def sources(wanted: Filter, where: Where, now: int, sealer: Sealer | None) -> list[Range | RunId]:
+    """Return ranges and single runs that hold all wanted runs; ``sealer`` is that of an encrypted cluster."""
+    given = [
+        Condition(field, sign, [value])
+        for field, sign, value in (
+            ("status", "in", wanted.status),
+            ("workflow", "in", wanted.name),
+            ("started", ">=", wanted.started_from),
+            ("started", "<", wanted.started_before),
+        )
+        if value is not None
+    ]
+    found: dict[Range | RunId, None] = {}
+    for conditions in where.alternatives:
+        found |= dict.fromkeys(_narrowest(given + conditions, now, sealer))
+        if Range(layout.EVERYTHING) in found or len(found) > FACETS_MAX:
+            return [wanted.range()]
+    return [*found]
+
+
+def _narrowest(
+    conditions: list[Condition], now: int, sealer: Sealer | None
+) -> list[Range] | list[RunId]:
+    """Return the sources of the runs that meet all conditions."""
+    if (ids := _among(conditions, "id")) is not None:
+        return [RunId(each) for each in sorted(ids)]
+    first, behind = _period(conditions, now)
+    if first >= behind:
+        return []
+    period = first or None, None if behind == _NEVER else behind
+    return [Range(facet, *period) for facet in _facets(conditions, sealer)]
+
+
+def _among(conditions: list[Condition], field: str) -> set[str] | None:
+    """Return the texts that a field may be; None for any."""
+    sets = [{*each.values} for each in conditions if each[:2] == (field, "in")]
+    return set.intersection(*sets) if sets else None
+
+
+def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
+    """Return the first millisecond in which a wanted run may have started, and the one behind the last."""
+    first, behind = 0, _NEVER
+    for field, sign, values in conditions:
+        if field not in ("started", "age") or not values:
+            continue
+        times = [now - millis_of(each) for each in values] if field == "age" else values
+        if sign == "in" or sign.startswith("<" if field == "age" else ">"):
+            first = max(first, min(times))
+        if sign == "in" or sign.startswith(">" if field == "age" else "<"):
+            behind = min(behind, max(times) + 1)
+    return first, behind
+
+
+def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
+    """Return the facets of a cell, else of rare statuses, else of workflows, in the order of `Filter.facet`."""
+    of_cells = [
+        _cell_facets(field.removeprefix(CELL), values, sealer)
+        for field, sign, values in conditions
+        if sign == "in" and field.startswith(CELL)
+    ]
+    if usable := [each for each in of_cells if each is not None and len(each) <= FACETS_MAX]:
+        return min(usable, key=len)
+    statuses = _among(conditions, "status")
+    for field, sign, values in conditions:
+        if field == "error" or (field == "step" and sign == "in" and all(values)):
+            possible = _WITH_ERROR if field == "error" else _WITH_STEP
+            statuses = {*possible} if statuses is None else statuses & possible
+    names = _among(conditions, "workflow")
+    if statuses is not None and (names is None or runs.COMPLETED not in statuses):
+        return [layout.facet("status", each) for each in sorted(statuses)]
+    if names is not None:
+        return [layout.facet("name", each) for each in sorted(names)]
+    return [layout.EVERYTHING]
+
+
+def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
+    """Return the facets of the runs whose cell equals one of the values; None if the index cannot tell."""
+    if sealer is not None and path in sealer.plain_cells:
+        sealer = None
+    try:
+        packed = [
+            pack(form, floats=True)
+            for value in values
+            for form in _forms(value, is_sealed=sealer is not None)
+        ]
+    except (RaftoralError, ArithmeticError):
+        return None
+    # Runs from before the cluster was encrypted have plain cells.
+    sealed = [] if sealer is None else map(sealer.bare, packed)
+    return [search.facet(path, data) for data in (*packed, *sealed)]
+
+
+def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
+    """Return all stored values that equal a literal, since an index knows only bytes.
+
+    Raises `InvalidInput` if there is no such list.
+    """
+    match value:
+        case bool():
+            return [value]
+        case str() if (at := instant_in(value)) is None:
+            return [value]
+        case str() if at is not None and not is_sealed:  # A digest covers microseconds too.
+            return [value, instant_of(at)]
+        case Money(amount, currency):
+            return [Money(each, currency) for each in _decimals(amount)]
+        case int() | Decimal():
+            forms = _decimals(Decimal(value))
+            return [*forms, float(value), *([int(value)] if value == int(value) else [])]
+        case _:
+            raise InvalidInput("this value is not indexed")
+
+
+def _decimals(number: Decimal) -> list[Decimal]:
+    """Return a number with each count of trailing zeros that can be stored."""
+    sign, digits, exponent = number.as_tuple()
+    significant = "".join(map(str, digits)).rstrip("0")
+    if not significant or len(significant) > EXACT.prec:
+        raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
+    exponent = int(exponent) + len(digits) - len(significant)
+    return [
+        Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
+        for zeros in range(EXACT.prec - len(significant) + 1)
+    ]
