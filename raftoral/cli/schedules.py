@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -125,7 +127,8 @@ def put(
     if overlap not in OVERLAPS:
         refuse(f"--overlap is one of {', '.join(OVERLAPS)}, not {overlap!r}")
     chosen: Any = overlap
-    with client(node) as http:
+    with client(node) as http, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "schedule ", UserWarning)
         view = http.put_schedule(
             schedule,
             name,
@@ -138,6 +141,8 @@ def put(
             end=moment(end, "--end"),
             catch_up=catch_up,
         )
+    if view.warning:
+        print(f"warning: {view.warning}", file=sys.stderr)
     next_at = f"fires next at {_moment(view.next_at)}" if view.next_at else "never fires"
     done(f"schedule {view.id} {next_at}", as_json, view)
 
@@ -172,6 +177,8 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
         lines.append(("missed", f"{view.missed} times, whose runs begin one after the other"))
     if view.waiting_at:
         lines.append(("waiting", f"the run of {_moment(view.waiting_at)}"))
+    if view.warning:
+        lines.append(("warning", view.warning))
     render.facts(lines)
 
 

@@ -129,12 +129,18 @@ def new_keys(reader: Reader, run: Run) -> bool:
 
 
 def remember(
-    step: Step, run: Run, dropped: Iterable[Event], undone: Collection[str], *, renewed: bool
+    step: Step,
+    run: Run,
+    dropped: Iterable[Event],
+    undone: Collection[str],
+    handled: Collection[str],
+    *,
+    renewed: bool,
 ) -> None:
     """Keep what is known of the steps that a retry drops from the history of ``run``.
 
-    The steps in ``undone`` were taken back, so the run does them again. If keys are ``renewed``,
-    all steps that are attempted from then on have new ones.
+    The steps in ``undone`` were taken back, so the run does them again; those in ``handled`` keep their
+    failures. If keys are ``renewed``, all steps that are attempted from then on have new ones.
     """
     following = run.generation + 1
     for path in undone:
@@ -144,11 +150,12 @@ def remember(
             case ActivityEnded(path) if path.startswith(UNDO):
                 continue  # What it took back is done again, if it is; then it has a record already.
             case ActivityEnded(path, call, ok):
-                if path in undone or (renewed and not ok):
+                holds = ok or path in handled
+                if path in undone or (renewed and not holds):
                     known = Known(b"", 0, following)
                 else:
                     keys = keys_of(step.txn, run, path, call)
-                    answer = encode(event, floats=True) if ok else b""
+                    answer = encode(event, floats=True) if holds else b""
                     known = Known(call, keys, following, answer)
             case ValueRecorded(path, kind):
                 known = Known(kind.encode(), 0, 0, encode(event, floats=True))

@@ -63,6 +63,7 @@ class StartRun(Command):
     the id stays taken, which is never shorter. With a ``queue`` the run waits there, as ``key`` and with
     ``priority``, before it begins. ``rules`` are those that the run follows (`raftoral.replay.rules`).
     ``restored``: a lost cluster may have started this run already (`raftoral.machines.restored`).
+    ``thorough`` is as in `RetryRun`, for a run that this start retries or replaces.
 
     A copy joins the run that the first command began: for a user's request the policy does not
     matter then, for a child's start the version does not matter.
@@ -87,6 +88,7 @@ class StartRun(Command):
     priority: int = 0
     rules: int = 0
     restored: bool = False
+    thorough: bool = False
 
 
 @command
@@ -192,13 +194,15 @@ class RetryRun(Command):
     """Let a run that ended and did not complete go on from where it failed, a generation on.
 
     ``generation`` is the one that failed, so that a repeat does not retry what failed since. With
-    ``new_keys`` all steps that are attempted from then on have new idempotency keys.
+    ``new_keys`` all steps that are attempted from then on have new idempotency keys. ``thorough``: all failures
+    that led to the end are retried, open time limits start again, and the run's schedule is notified.
     """
 
     tag = "retry"
     run_id: RunId
     generation: int
     new_keys: bool = False
+    thorough: bool = False
 
 
 @command
@@ -206,7 +210,7 @@ class Adopt(Command):
     """Begin a run with the first ``position`` events of another one (a fork).
 
     ``generation`` is that of the source, ``times`` say when each event was settled there; the rest is
-    as in `StartRun`. Repeated, it joins the run that it made.
+    as in `StartRun`. It ``renews`` open time limits. Repeated, it joins the run that it made.
     """
 
     tag = "adopt"
@@ -223,6 +227,7 @@ class Adopt(Command):
     times: list[int] = field(default_factory=list)
     retention: Millis = RETENTION_MS
     id_retention: Millis = ID_RETENTION_MS
+    renews: bool = False
 
 
 @command
@@ -346,7 +351,8 @@ class ChildEnded(Command):
 class PutSchedule(Command):
     """Store a schedule (`schedules.Spec`) in place of revision ``instead_of``, 0 for none.
 
-    The same again changes nothing. ``next_at`` is when it fires first, 0 for never.
+    The same again changes nothing. ``next_at`` is when it fires first, 0 for never. ``live`` are runs of
+    it that started while it had no overlap rule.
     """
 
     tag = "schedule"
@@ -354,6 +360,7 @@ class PutSchedule(Command):
     spec: bytes
     instead_of: Index
     next_at: Millis
+    live: list[str] = field(default_factory=list)
 
 
 @command
@@ -403,12 +410,34 @@ class Fired(Command):
 
 @command
 class Backfill(Command):
-    """Start the runs of these times, also beside others. Fenced by the schedule's ``revision``."""
+    """Start the runs of these times, also beside others. Fenced by the schedule's ``revision``.
+
+    If they are ``tracked``, the overlap rule counts them until they end.
+    """
 
     tag = "backfill"
     schedule: str
     revision: Index
     times: list[int]
+    tracked: bool = False
+
+
+@command
+class ReportEnd(Command):
+    """A schedule asks for the end of one of its runs. A copy is answered again."""
+
+    tag = "reportend"
+    run_id: RunId
+    schedule: str
+
+
+@command
+class ScheduledLive(Command):
+    """A run of a schedule is live again. After a late copy the schedule asks for its end once more."""
+
+    tag = "scheduledlive"
+    schedule: str
+    run_id: RunId
 
 
 @command
@@ -877,6 +906,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     SetReplicas, Promoted,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, RollBack, AddToken, Revoke, CountRuns,
     KeepOwners, By, Legacy, Retain,
+    ReportEnd, ScheduledLive,
     Grant, ReportKeys, UseCodec,
 )  # fmt: skip
 

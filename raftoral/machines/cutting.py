@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from raftoral.codec import bare, pack
 from raftoral.errors import UsageError
+from raftoral.machines import setbacks
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
@@ -45,13 +46,16 @@ class Cut(NamedTuple):
     """What a retry keeps of a history and what it does again, as positions in it.
 
     ``undone`` are the steps that were taken back. If the run only ``takes_back`` what it could not before,
-    everything is kept.
+    everything is kept. Only a thorough retry knows the ``causes`` of the end, and the steps whose failures
+    were ``handled`` and so are not attempted again.
     """
 
     kept: list[int]
     dropped: list[int]
     undone: Collection[str] = ()
     takes_back: bool = False
+    causes: Collection[int] = ()
+    handled: Collection[str] = ()
 
 
 def open_steps(events: Iterable[Event]) -> dict[str, Opening]:
@@ -82,14 +86,29 @@ def compensated(events: Iterable[Event]) -> dict[str, bool]:
     return over
 
 
-def for_retry(events: Sequence[Event]) -> Cut:
+def has_open_timer(events: Iterable[Event]) -> bool:
+    """Return whether a step with a timer has not ended."""
+    waiting: set[str] = set()
+    for event in events:
+        match event:
+            case TimerStarted(path):
+                waiting.add(path)
+            case TimerFired(path) | SignalReceived(path) | ActivityEnded(path):
+                waiting.discard(path)
+            case _:
+                pass
+    return bool(waiting)
+
+
+def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     """Return what a retry of a run that ended and did not complete keeps of its history.
 
     If it failed because a step did, everything from that failure on is done again, and so are the
     earlier attempts of that step. If it was cancelled, everything from the asking on. If steps were taken
     back because of that, everything from the first of them on. What arrived from other runs meanwhile is
     kept. Compensations that failed are tried again before anything else is. `UsageError` if nothing of
-    that would change how the run ends.
+    that would change how the run ends. A ``thorough`` retry, as all are from format 3 on, goes back to the
+    first of all failures that led to the end (`raftoral.machines.setbacks`).
     """
     last = events[-1]
     assert isinstance(last, RunEnded), "a run that has ended has an end"
@@ -102,20 +121,59 @@ def for_retry(events: Sequence[Event]) -> Cut:
                 "this run has a step of which nobody knows whether it was done; its failure says which. "
                 "See to it, then start the run again with the policy `retry_failed`"
             )
+    if thorough:
+        return _before_causes(events, last)
     again, place = _where(events, last)
     if place == end and last.status == "failed":
         place = _unwound(events)
     place = _before_undone(events, place)
+    return _cut_at(events, place, {again})
+
+
+def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
+    """Return the cut before everything that led to the end."""
+    end = len(events) - 1
+    undone = {path for path, ok in compensated(events).items() if ok}
+    if last.status == "failed":
+        failure = _packed(last.value)
+        blame = setbacks.of_failed(
+            events, undone, lambda value: _packed(value) == failure or _may_be(value, last.value)
+        )
+        place = min(blame.causes) if blame.causes else _unwound(events)
+    else:
+        _, place = _where(events, last)
+        blame = setbacks.of_stopped(events, undone, place)
+    opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
+    again: set[str] = set()
+    handled: set[str] = set()
+    at, seen = end, -1
+    while seen != place:
+        seen = place = _before_undone(events, place)
+        while at > place:
+            at -= 1
+            if not setbacks.is_failure(event := events[at]):
+                continue
+            if at in blame.handled:
+                handled.add(event.path)
+            else:
+                again.add(event.path)
+                place = min(place, opened.get(event.path, place))  # Its token is used up.
+    return _cut_at(events, place, again)._replace(causes=blame.causes, handled=handled)
+
+
+def _cut_at(events: Sequence[Event], place: int, again: set[str]) -> Cut:
+    """Return the cut at a place; the steps in ``again`` start with their first attempt."""
+    end = len(events) - 1
     undone = {path for path, ok in compensated(events[place:end]).items() if ok}
+    anew = again | undone
     tries = (AttemptFailed, AttemptClaimed, TimerStarted)
     kept = [
         position
         for position, event in enumerate(events[:place])
-        if not (isinstance(event, tries) and event.path in (again, *undone))
+        if not (isinstance(event, tries) and event.path in anew)
         and not isinstance(event, Remembered)  # `again.keep_parts` has those that are needed.
     ]
-    waiting = open_steps(events[position] for position in kept)
-    waiting.pop(again, None)
+    waiting = open_steps(events[position] for position in kept).keys() - again
     for position, event in enumerate(events[place:end], place):
         if isinstance(event, ChildEnded | CallbackEnded) and event.path in waiting:
             kept.append(position)

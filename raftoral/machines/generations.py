@@ -26,6 +26,7 @@ from raftoral.machines import (
     removed,
     retention,
     runs,
+    scheduled,
     search,
     starting,
     tracking,
@@ -137,7 +138,8 @@ def retry(step: Step, command: commands.RetryRun) -> Result:
             f"run {run.id} is {run.status}; only a run that failed, was cancelled or terminated "
             "can be retried",
         )
-    return ["ok", "retried", _go_on(step, run, renewed=command.new_keys).generation]
+    run = _go_on(step, run, renewed=command.new_keys, thorough=command.thorough)
+    return ["ok", "retried", run.generation]
 
 
 def start(step: Step, command: commands.StartRun) -> Result:
@@ -152,11 +154,14 @@ def start(step: Step, command: commands.StartRun) -> Result:
         if known.live and known.cancel_asked:
             raise Refused("unavailable", f"run {known.id} was asked to stop, and has not ended yet")
         if not known.live and known.status != COMPLETED:
-            _go_on(step, known, renewed=command.policy == RESUME_ANEW)
-    return starting.start(step, command)
+            _go_on(step, known, renewed=command.policy == RESUME_ANEW, thorough=command.thorough)
+    result = starting.start(step, command)
+    if command.thorough and known is not None and not known.live and result[1] == "started":
+        scheduled.announce(step, known)
+    return result
 
 
-def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
+def _go_on(step: Step, run: Run, *, renewed: bool, thorough: bool) -> Run:
     """Begin the next generation of a run that ended, from before what it failed by.
 
     Attempts that are repeated have the idempotency keys that they had, unless those are ``renewed``.
@@ -164,12 +169,13 @@ def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
     check_room(step.txn)
     old = [history.decode(data) for data in runs.history(step.txn, run.id)]
     times = runs.times(step.txn, run.id)
-    cut = cutting.for_retry(old)
+    cut = cutting.for_retry(old, thorough=thorough)
     for event in map(old.__getitem__, cut.dropped):
         if isinstance(event, SignalReceived | UpdateAnswered):
             mail.put_back(step.txn, run.id, event)
     events = [old[position] for position in cut.kept]
-    again.remember(step, run, map(old.__getitem__, cut.dropped), cut.undone, renewed=renewed)
+    dropped = map(old.__getitem__, cut.dropped)
+    again.remember(step, run, dropped, cut.undone, cut.handled, renewed=renewed)
     again.keep_parts(step, run, old, events, cut.undone)
     if renewed:
         again.renew_keys(step, run, events)
@@ -188,8 +194,12 @@ def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
     for opening in cutting.open_steps(events).values():
         if isinstance(opening, ChildRequested):
             children.ask(step, begun, opening)  # It was closed when the run ended.
-    rebuild(step, begun, events)
     kept = [times[position] for position in cut.kept]
+    if thorough:
+        scheduled.announce(step, begun)
+        if not cut.takes_back:
+            _renew_limits(step, events, kept)
+    rebuild(step, begun, events)
     if cut.takes_back:
         events.append(history.CompensationsRetried())
         kept.append(step.now)
@@ -197,6 +207,23 @@ def _go_on(step: Step, run: Run, *, renewed: bool) -> Run:
         events.append(history.Paused(queued.reason_of(begun)))
         kept.append(step.now)
     return store(step, run, begun, events, kept)
+
+
+def _renew_limits(step: Step, events: list[Event], times: list[Millis]) -> None:
+    """Start the time limits of open steps again, by changing a history that is about to be stored."""
+    waiting = cutting.open_steps(events)
+    is_needed, renewed_at = cutting.has_open_timer(events), 0
+    for at, event in reversed([*enumerate(events)]):
+        if isinstance(event, history.LimitsRenewed):
+            renewed_at = max(renewed_at, times[at])
+        elif isinstance(event, history.CallbackOpened) and event.due and event.path in waiting:
+            # The group itself checks this limit, so it is moved where the group reads it.
+            idle = max(0, step.now - max(times[at], renewed_at))
+            events[at] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
+            is_needed = True
+    if is_needed:
+        events.append(history.LimitsRenewed())
+        times.append(step.now)
 
 
 def rebuild(step: Step, run: Run, events: Sequence[Event]) -> None:
@@ -271,9 +298,11 @@ def adopt(step: Step, command: commands.Adopt) -> Result:
         parent="",
         generation=run.generation,
     )
+    times = [Millis(min(at, step.now)) for at in command.times] or [step.now] * len(events)
+    if command.renews:
+        _renew_limits(step, events, times)
     rebuild(step, run, events)
-    times = [Millis(min(at, step.now)) for at in command.times]
-    store(step, None, run, events, times or [step.now] * len(events))
+    store(step, None, run, events, times)
     return ["ok", "started", run.version]
 
 

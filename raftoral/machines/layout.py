@@ -3,7 +3,7 @@
 Of the group: ``c`` clock, ``k`` members, ``b`` what code they lack, ``s`` slots, ``n/<what>`` counts,
 ``y`` the last message's number, ``x/<number>`` messages to other groups, ``w/<group>`` the first message
 of a group that may still come, ``v/<group><number>`` the runs that messages began, ``z/<id>`` schedules,
-``g/<id>`` what was answered to requests about them, ``d/<due>`` when they fire, ``t`` the group's age,
+``T/<id>/<run>`` their other live runs, ``g/<id>`` what was answered to requests about them, ``d/<due>`` when they fire, ``t`` the group's age,
 ``i/<digest>`` ids of removed runs, ``j/<due>`` when those are free again, ``u`` what is left to remove,
 ``f/<node>`` when a member was started, ``q/`` queues (`raftoral.machines.queues`), ``M/<id>`` migrated runs that
 have no retention of their own yet, ``S/<node>`` members that stop or leave on purpose.
@@ -193,6 +193,11 @@ def began_key(group: int, number: int, run_id: str) -> bytes:
 def schedule_key(schedule: str) -> bytes:
     """Return the key of a schedule."""
     return SCHEDULES + schedule.encode()
+
+
+def scheduled_key(schedule: str, run_id: str) -> bytes:
+    """Return the key of a live run that a schedule counts; see `raftoral.machines.scheduled`."""
+    return f"T/{schedule}/{run_id}".encode()
 
 
 def schedule_requests_key(schedule: str) -> bytes:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import Sealed, bare, pack_record, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import commands, layout, outbox, restored, runs
+from raftoral.machines import commands, layout, outbox, restored, runs, scheduled
 from raftoral.machines.children import Parent, parent_of
 from raftoral.machines.events import ScheduleChanged
 from raftoral.machines.lifecycle import check_reason
@@ -26,7 +26,7 @@ from raftoral.replay.history import DUE_MAX
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sized
 
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
@@ -156,6 +156,9 @@ def put(step: Step, command: commands.PutSchedule) -> Result:
     new = replace(
         new, spec=command.spec, revision=step.index, next_at=_bounded(spec, command.next_at)
     )
+    _check_count(command.live)
+    for run_id in command.live:
+        _track(step, new, run_id)
     _store(step, new, known)
     return ["ok", "stored", new.revision]
 
@@ -196,6 +199,7 @@ def drop(step: Step, command: commands.DropSchedule) -> Result:
         raise _changed(known)
     step.txn.delete(layout.schedule_key(known.id))
     step.txn.delete(layout.schedule_requests_key(known.id))
+    layout.clear(step.txn, layout.scheduled_key(known.id, ""))
     if known.due is not None:
         step.txn.delete(layout.due_key(known.due, known.id))
     layout.add(step.txn, "schedules", -1)
@@ -208,18 +212,37 @@ def backfill(step: Step, command: commands.Backfill) -> Result:
     known = _found(step.txn, command.schedule)
     if command.revision != known.revision:
         raise _changed(known)
-    if len(command.times) > BACKFILL_MAX:
-        raise LimitExceeded(
-            f"{len(command.times):,} runs at once; backfill at most {BACKFILL_MAX:,}, in parts"
-        )
+    _check_count(command.times)
     if not all(0 < at <= DUE_MAX for at in command.times):
         raise UsageError("a run of a schedule belongs to a time before the year 10000")
     outbox.check_room(step.txn)
     new = replace(known, revision=step.index)
     for at in command.times:
-        new = _begin(step, new, Millis(at), awaited=False)
+        if command.tracked:
+            run_id, begun = _post_start(step, new, Millis(at), awaited=True, buffered=False)
+            _track(step, new, run_id, begun)
+            new = replace(new, fired=new.fired + 1)
+        else:
+            new = _begin(step, new, Millis(at), awaited=False)
     _store(step, new, known)
     return ["ok", len(command.times)]
+
+
+def _check_count(started: Sized) -> None:
+    if len(started) > BACKFILL_MAX:
+        raise LimitExceeded(
+            f"{len(started):,} runs at once; backfill at most {BACKFILL_MAX:,}, in parts"
+        )
+
+
+def _track(step: Step, schedule: Schedule, run_id: str, begun: int = 0) -> None:
+    """Have the overlap rule count a run until it ends."""
+    if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
+        raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
+    if run_id != schedule.current:
+        scheduled.add(step, schedule.id, RunId(run_id), begun)
+    elif not begun:
+        scheduled.ask(step, schedule.id, RunId(run_id))  # Another run may have its id by now.
 
 
 # ------------------------------------------------------------------ what the leader and runs report
@@ -247,21 +270,44 @@ def fired(step: Step, command: commands.Fired) -> Result:
     return ["ok", new.current]
 
 
-def run_ended(step: Step, command: commands.ScheduledEnded) -> Result:
-    """Note that the run that others wait for has ended, and begin the one that waits."""
+def run_live(step: Step, command: commands.ScheduledLive) -> Result:
+    """Count a run again that was retried."""
     known = find(step.txn, command.schedule)
-    if known is None or not known.current or known.current != command.run_id:
+    if known is None or known.plan.overlap == ALLOW:
         return ["ok", "dropped"]
+    _track(step, known, command.run_id)
+    return ["ok", "told"]
+
+
+def run_ended(step: Step, command: commands.ScheduledEnded) -> Result:
+    """Note that a run that others wait for has ended; behind the last of them, start the one that waits."""
+    known = find(step.txn, command.schedule)
+    if known is None:
+        return ["ok", "dropped"]
+    was_tracked = scheduled.remove(step, known.id, command.run_id)
+    if not known.current or known.current != command.run_id:
+        if not was_tracked:
+            return ["ok", "dropped"]
+        if known.current:
+            return ["ok", "told"]
     spec = known.plan
     missed = [at for at in known.behind if not _too_late(step, spec, at)]
     new = _left_out(known, len(known.behind) - len(missed))
     new = replace(new, current="", begun=0, missed=missed)
-    if missed and not 0 < new.waiting < missed[0]:
-        new = _begin(step, new, missed[0], awaited=True)
-    elif new.waiting:
-        new = _begin(step, replace(new, waiting=NEVER), new.waiting, awaited=True)
-    _store(step, new, known)
+    _store(step, new if _is_busy(step, new) else _begin_next(step, new), known)
     return ["ok", "told"]
+
+
+def _begin_next(step: Step, schedule: Schedule) -> Schedule:
+    if schedule.missed and not 0 < schedule.waiting < schedule.missed[0]:
+        return _begin(step, schedule, schedule.missed[0], awaited=True)
+    if schedule.waiting:
+        return _begin(step, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
+    return schedule
+
+
+def _is_busy(step: Step, schedule: Schedule) -> bool:
+    return bool(schedule.current or scheduled.first(step.txn, schedule.id))
 
 
 def not_begun(step: Step, command: commands.NotBegun) -> Result:
@@ -281,15 +327,17 @@ def _begin_or_wait(step: Step, schedule: Schedule, at: Millis) -> Schedule:
         return _make_up(step, schedule, at)
     if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= step.now:
         return _left_out(schedule)  # The next time has come as well, and would stop this run.
-    if overlap == ALLOW or not schedule.current:
+    if overlap == ALLOW or not _is_busy(step, schedule):
         return _begin(step, schedule, at, awaited=overlap != ALLOW)
     if overlap in (SKIP, BUFFER_ONE):
         waits = not schedule.waiting and (overlap == BUFFER_ONE or schedule.missed)
         return replace(schedule, waiting=at) if waits else _left_out(schedule)
+    how = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
+    scheduled.close_all(step, schedule.id, how)
     if schedule.waiting:
         return replace(_left_out(schedule), waiting=at)
-    how = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
-    outbox.close(step, schedule.begun, RunId(schedule.current), how)
+    if schedule.current:
+        outbox.close(step, schedule.begun, RunId(schedule.current), how)
     return replace(schedule, waiting=at)
 
 
@@ -300,22 +348,30 @@ def _make_up(step: Step, schedule: Schedule, at: Millis) -> Schedule:
         schedule = _left_out(schedule)
         del missed[1]
     schedule = replace(schedule, missed=missed)
-    return schedule if schedule.current else _begin(step, schedule, at, awaited=True)
+    return schedule if _is_busy(step, schedule) else _begin(step, schedule, at, awaited=True)
 
 
-def _begin(step: Step, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
+def _post_start(
+    step: Step, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
+) -> tuple[RunId, int]:
+    """Post the start of the run of a time; return its id and the number of the message."""
     spec = schedule.plan
     run_id = run_id_of(schedule.id, at)
     parent = Parent(schedule.id, 0, "", awaited, step.index)
     begin = Begin(run_id, parent.encode(), spec.name, spec.version, spec.input)
-    lost = restored.may_have_fired(step.txn, at, buffered=awaited)
-    number = outbox.post(step, replace(begin, restored=lost))
+    lost = restored.may_have_fired(step.txn, at, buffered=buffered)
+    return run_id, outbox.post(step, replace(begin, restored=lost))
+
+
+def _begin(step: Step, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
+    run_id, number = _post_start(step, schedule, at, awaited=awaited, buffered=awaited)
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
 
 
 def ask_again(step: Step, schedule: Schedule) -> None:
     """Post the start of the run that a schedule waits for once more, if it was dealt with."""
+    scheduled.ask_again(step, schedule.id)
     if schedule.current and outbox.find(step.txn, schedule.begun) is None:
         spec = schedule.plan
         parent = Parent(schedule.id, 0, "", awaited=True, asked=step.index).encode()

@@ -136,6 +136,7 @@ _TAKE: Final[dict[type[history.Event], Callable[[Step, Run, Any], Run]]] = {
     history.StepSkipped: _never,
     history.CompensationsRetried: _never,
     history.HistoryFull: _never,
+    history.LimitsRenewed: _never,
     history.Paused: _never,
     history.Resumed: _never,
 }

@@ -7,7 +7,7 @@ There are three classes of events. What the code *yielded* (`CellSet`, `Logged`,
 `ChildRequested`, `ChildAbandoned`, `ContinuedAsNew`, `RunEnded`) follows from the events before it. An *answer* of the owner
 (`AttemptFailed`, `AttemptClaimed`, `ActivityEnded`, `TimerStarted`, `TimerFired`, `SignalReceived`, `ValueRecorded`, `CallbackOpened`, `UpdateAnswered`)
 is to something that a branch waits for; `Remembered` brings one nearer. An *arrival* (`RunStarted`, `ChildEnded`, `CallbackEnded`,
-`CancelRequested`, `StepSkipped`, `CompensationsRetried`, `HistoryFull`, `Paused`, `Resumed`) is written by the group itself and may stand between any two.
+`CancelRequested`, `StepSkipped`, `CompensationsRetried`, `LimitsRenewed`, `HistoryFull`, `Paused`, `Resumed`) is written by the group itself and may stand between any two.
 
 Some answers stand *beside* the history (`is_beside`): the group keeps the newest of a step until the step
 is settled, so that a new owner knows of them, and forgets them then. They fill no history.
@@ -267,6 +267,10 @@ class CompensationsRetried(NamedTuple):
     """The run had ended, and takes back now what it could not take back before."""
 
 
+class LimitsRenewed(NamedTuple):
+    """The run was retried or forked: the deadlines and timeouts of its open steps start again."""
+
+
 class AttemptClaimed(NamedTuple):
     """An attempt of an activity that may be attempted once only is about to begin."""
 
@@ -348,6 +352,7 @@ Arrival: TypeAlias = (
     | CancelRequested
     | StepSkipped
     | CompensationsRetried
+    | LimitsRenewed
     | HistoryFull
     | Paused
     | Resumed
@@ -381,6 +386,7 @@ _TAGS: Final[dict[type[Event], str]] = {
     Resumed: "resume",
     StepSkipped: "skip",
     CompensationsRetried: "undo",
+    LimitsRenewed: "renew",
     ContinuedAsNew: "again",
     RunEnded: "end",
 }
@@ -614,7 +620,7 @@ def _fits(event: Event) -> bool:
             return True
         case StepSkipped(str(), str()) | CancelRequested(str()) | Paused(str()):
             return True
-        case Resumed() | HistoryFull() | CompensationsRetried():
+        case Resumed() | HistoryFull() | CompensationsRetried() | LimitsRenewed():
             return True
         case ContinuedAsNew(dict() | list()) | RunEnded("completed", _):
             return True

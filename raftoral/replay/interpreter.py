@@ -16,6 +16,7 @@ kept as data (name, message, declared fields), never as an object.
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -28,7 +29,7 @@ from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
 from raftoral.replay.advancing import Advancing, Begin, Body, Observer
 from raftoral.replay.context import heartbeat_of
-from raftoral.replay.effects import Compute, Pending, undoing
+from raftoral.replay.effects import Compute, Pending, Sleep, undoing
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.effects.sagas import OUTCOME, PATIENCE, UNDO, Doubt
 from raftoral.replay.failures import as_error, outcome_unknown, thrown
@@ -51,6 +52,7 @@ from raftoral.replay.history import (
     Event,
     HeartbeatNoted,
     HistoryFull,
+    LimitsRenewed,
     Logged,
     Paused,
     Remembered,
@@ -293,6 +295,22 @@ class Replay(Advancing):
         self._not_undone = {}
         self._last = partial(self._finish, self.root, *self._ended_with)
         self._pump()
+
+    def _on_renewed(self, _event: LimitsRenewed, data: bytes) -> None:
+        """Have the owner start the timers of time limits again. Sleeps keep their ends."""
+        self._ahead.passed(data)
+        steps_in = Counter(path.rpartition("/")[0] for path in self._paths)
+        for path, wait in self.waits.items():
+            if isinstance(wait, TimerWait):
+                # A sleep that starts a branch of a race is the time limit of the other branches.
+                branch = self._owners[path]
+                is_first = path.rpartition("/")[0] == branch.path and steps_in[branch.path] == 1
+                if not (isinstance(wait.effect, Sleep) and _loses(branch) and is_first):
+                    continue
+            elif not isinstance(wait, ComputeWait | SignalWait):
+                continue
+            wait.due = None
+            self.changed[path] = None
 
     def _on_pause(self, _event: Event, data: bytes) -> None:
         # Pausing keeps the owner from acting, which is not the code's business.
@@ -541,6 +559,7 @@ class Replay(Advancing):
         StepSkipped: _on_skipped,
         CompensationsRetried: _on_undo_retried,
         HistoryFull: _on_full,
+        LimitsRenewed: _on_renewed,
         ContinuedAsNew: _on_yielded,
         RunEnded: _on_ended,
     }

@@ -27,6 +27,7 @@ from raftoral.replay.history import (
     ContinuedAsNew,
     HeartbeatNoted,
     HistoryFull,
+    LimitsRenewed,
     Logged,
     Paused,
     Remembered,
@@ -103,7 +104,7 @@ def _line(event: Event) -> str:
             return f"CancelRequested {reason}".rstrip()
         case Paused(reason):
             return f"Paused {reason}".rstrip()
-        case Resumed() | HistoryFull():
+        case Resumed() | HistoryFull() | LimitsRenewed():
             return type(event).__name__
         case AttemptClaimed(path, attempt):
             return f"AttemptClaimed {path} attempt {attempt}"

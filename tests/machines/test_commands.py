@@ -48,6 +48,8 @@ EVERY: list[Command] = [
     commands.Fired("nightly", Index(3), Millis(1_000), Millis(2_000), 5),
     commands.Backfill("nightly", Index(3), [1_000, 2_000]),
     commands.ScheduledEnded("nightly", RunId("nightly@x")),
+    commands.ScheduledLive("nightly", RunId("nightly@x")),
+    commands.ReportEnd(RunId("s@1"), "s"),
     commands.NotBegun(7),
     commands.PutQueue("emails", 10, 100, 60_000, 1, True, "q-1"),
     commands.AskPermits(

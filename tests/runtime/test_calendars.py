@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from random import Random
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
 from raftoral.replay.history import DUE_MAX
-from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar, warning_of
 from raftoral.values import instant_of, millis_since_epoch
 
 
@@ -150,3 +151,71 @@ def test_the_newest_times_are_counted_backwards(when: str, zone: str) -> None:
     for count in (1, 10, 500):
         first = calendar.newest(end, count)
         assert abs(len(calendar.between(first, end, 10_000)) - count) <= 1
+
+
+CHANGES = [
+    ("Europe/Berlin", "2025-03-30T01:00"),
+    ("Europe/Berlin", "2025-10-26T01:00"),
+    ("Australia/Lord_Howe", "2025-04-05T15:00"),  # by half an hour
+    ("Australia/Lord_Howe", "2025-10-04T15:30"),
+    ("America/Santiago", "2025-09-07T04:00"),  # at midnight
+    ("America/Havana", "2025-11-02T05:00"),
+    ("Antarctica/Troll", "2025-10-26T01:00"),  # by two hours
+]
+MINUTE, HOUR = 60_000, 3_600_000
+
+
+@pytest.mark.parametrize(("zone", "change"), CHANGES)
+@pytest.mark.parametrize("seconds", ["", "0 ", "15 "])
+def test_a_daily_time_comes_once_when_the_clock_changes(zone, change, seconds):
+    """That holds with and without seconds, and from whichever moment the next time is asked for."""
+    for clock in ("0 0", "30 0", "45 1", "15 2", "0 3"):
+        calendar = Calendar(f"{seconds}{clock} * * *", zone)
+        found = calendar.between(at(change) - 60 * HOUR, at(change) + 60 * HOUR, 10)
+        days = [instant_of(each).astimezone(ZoneInfo(zone)).toordinal() for each in found]
+        assert days == [*range(days[0], days[0] + 5)]
+        for moment in range(at(change) - 3 * HOUR, at(change) + 3 * HOUR, 10 * MINUTE):
+            assert calendar.after(moment) == min(each for each in found if each > moment)
+
+
+@pytest.mark.parametrize(("zone", "change"), CHANGES)
+@pytest.mark.parametrize("when", ["*/15 * * * *", "0 0 */2 * * *", "*/15 1,2 * * *"])
+def test_a_wildcard_matches_whatever_the_clock_shows(zone, change, when):
+    """Each quarter of an hour is compared."""
+    quarters = range(at(change) - 4 * HOUR, at(change) + 30 * HOUR, 15 * MINUTE)
+    shown = {each: instant_of(each).astimezone(ZoneInfo(zone)) for each in quarters}
+    fits = {
+        "*/15 * * * *": lambda _: True,
+        "0 0 */2 * * *": lambda wall: wall.minute == wall.hour % 2 == 0,
+        "*/15 1,2 * * *": lambda wall: wall.hour in (1, 2),
+    }[when]
+    expected = [each for each, wall in shown.items() if fits(wall)]
+    for start in quarters[:32]:
+        found = Calendar(when, zone).between(start, quarters[-1], 1_000)
+        assert found == [each for each in expected if each >= start]
+
+
+def test_a_capital_m_is_refused_but_keeps_its_meaning_where_it_is_stored():
+    """It could be a month."""
+    with pytest.raises(UsageError, match="@monthly"):
+        Calendar("every 1M").check_new()
+    Calendar("EVERY 1H OFFSET 500MS").check_new()
+    assert Calendar("every 1M").after(Millis(0)) == MINUTE
+
+
+@pytest.mark.parametrize(
+    ("when", "zone", "words"),
+    [
+        ("every 1d", "Asia/Tokyo", "ignores the zone Asia/Tokyo"),
+        ("every 1M", "UTC", "minutes"),
+        ("*/90 * * * *", "UTC", "after 60 minutes"),
+        ("0 0 */36 * * *", "UTC", "after 24 hours"),
+        ("*/30 * * * *", "Asia/Tokyo", ""),
+        ("@daily", "Asia/Tokyo", ""),
+        ("every 1d", "UTC", ""),
+    ],
+)
+def test_what_is_easily_misread_has_a_warning(when, zone, words):
+    """Nothing else has."""
+    warning = warning_of(when, zone)
+    assert words in warning if words else not warning

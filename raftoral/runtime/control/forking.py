@@ -6,15 +6,24 @@ Owns no history: what is kept of it is decided by the machine (`raftoral.machine
 from __future__ import annotations
 
 from dataclasses import dataclass
+from shlex import quote
 from typing import TYPE_CHECKING
 
+from raftoral.errors import ResultExpired, UnknownRun, UsageError
+from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, Index, Position, RunId, Version
-from raftoral.machines import runs
+from raftoral.machines import cutting, management, runs, setbacks
 from raftoral.machines.commands import Adopt, RetryRun
+from raftoral.registry import catalog
+from raftoral.replay.history import ChildEnded, ChildRequested, decode
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.replay.history import Event
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
+    from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
 
 
@@ -31,15 +40,53 @@ class Forking:
 
         ``generation`` is the one that failed: repeated, a retry of it changes nothing more. None is
         the one there is now. With ``new_keys`` no attempt has an idempotency key that was used before.
+        `UsageError` if the run would attempt nothing.
         """
         chosen = runs.check_known_id(run_id)
-        if generation is None:
-            generation = (await self.lookup.show(chosen)).generation
+        run = await self.lookup.show(chosen)
+        generation = run.generation if generation is None else generation
+        if generation == run.generation and (why := await self._why_futile(run)):
+            raise UsageError(f"a retry would end run {run.id} the same way: {why}")
         routing = self.starts.routing
         routing.check_room(routing.group_of(chosen))
-        command = RetryRun(chosen, generation, new_keys).encode()
+        command = RetryRun(chosen, generation, new_keys, self._is_thorough()).encode()
         result = await routing.say(chosen, command, by)
         return int(result[2])
+
+    def _is_thorough(self) -> bool:
+        return management.cluster_format(self.starts.routing.topology) >= NEEDS["retry.thorough"]
+
+    async def _why_futile(self, run: RunView) -> str:
+        """Return why a retry of a run can change nothing, and what can; empty if it may."""
+        if run.status != runs.FAILED:
+            return ""
+        view = await self.histories.stored(run.id, local=False, generation=run.generation)
+        deployed = catalog.find(self.starts.routing.topology, view.name, view.version)
+        if deployed is not None and deployed.meaning_hash != view.meaning_hash:
+            return ""  # Its code was amended.
+        events = [*map(decode, view.events)]
+        cut = cutting.for_retry(events, thorough=self._is_thorough())
+        if cut.takes_back or cut.undone:
+            return ""
+        if not cut.dropped:
+            return _advice(run.id, events, is_upgraded=self._is_thorough())
+        children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
+        why = ""
+        for event in (events[at] for at in sorted(cut.causes)):
+            if not isinstance(event, ChildEnded):
+                return ""
+            if not (why := await self._why_futile_in(children[event.path])):
+                return ""
+        return why
+
+    async def _why_futile_in(self, child: str) -> str:
+        try:
+            why = await self._why_futile(await self.lookup.show(child))
+        except (UnknownRun, ResultExpired):
+            return ""
+        except UsageError as refusal:
+            why = str(refusal)
+        return why and f"its child {child} would fail again: {why}"
 
     async def fork(self, source_id: str, position: int, run_id: str, version: int | None) -> RunId:
         """Begin a run with the first ``position`` events of another one; return its id.
@@ -64,6 +111,27 @@ class Forking:
             self.starts.loader.search(definition),
             [*times],
             *self.starts.retention(definition),
+            renews=self._is_thorough(),
         )
         await routing.propose(routing.group_of(chosen), command.encode())
         return chosen
+
+
+def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
+    """Return what to do about a run that its own code has failed."""
+    failures = [(at, each) for at, each in enumerate(events) if setbacks.is_failure(each)]
+    anew = "the policy `retry_failed` starts it anew"
+    if not failures:
+        return (
+            "the workflow itself failed it, and no step did. `raftoral fork` continues from an earlier "
+            f"event, also with another version; {anew}"
+        )
+    path = failures[-1][1].path
+    first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
+    upgrade = (
+        "" if is_upgraded else " After `raftoral upgrade --finish`, `retry` may attempt it too."
+    )
+    return (
+        f"the workflow caught the failure of `{path}` and went on. `raftoral fork {quote(run_id)} --at "
+        f"{first}` starts another run that attempts this step again; {anew}.{upgrade}"
+    )

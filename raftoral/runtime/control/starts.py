@@ -15,7 +15,7 @@ from raftoral.convert import is_from_elsewhere
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownDefinition, UnknownRun
 from raftoral.ids import MANAGEMENT, Index, Millis, RunId, Version
 from raftoral.machines import management
-from raftoral.machines.commands import JOIN, RESUME, RESUME_ANEW, StartRun
+from raftoral.machines.commands import JOIN, REJECT, RESUME, RESUME_ANEW, StartRun
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
 from raftoral.replay.rules import CURRENT, EARLIER, Rules, for_new_runs
@@ -75,6 +75,7 @@ class Starts:
             self.routing.owner_of_new(run_id),
             *self.retention(definition),
             rules=rules.number,
+            thorough=policy not in (JOIN, REJECT) and self.rules() is CURRENT,
         )
 
     async def _checked(

@@ -9,6 +9,8 @@ Source: the cron of Debian, also for the hours that a change of the clock skips 
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
+from collections import deque
 from contextlib import suppress
 from datetime import UTC, timedelta
 from itertools import count, islice, takewhile
@@ -24,12 +26,21 @@ from raftoral.values import EPOCH, instant_of, millis_of, millis_since_epoch, pa
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from datetime import tzinfo
+    from datetime import datetime, tzinfo
 
 WHEN_LENGTH_MAX: Final = 200
 SHORTEST: Final = timedelta(seconds=1)
 
 _EVERY: Final = re.compile(r"every\s+(?P<span>\S+)(?:\s+offset\s+(?P<offset>\S+))?")
+_MONTHS: Final = re.compile(r"[0-9]M(?![Ss])")
+_FIELD_SIZES: Final = (
+    ("seconds", 60),
+    ("minutes", 60),
+    ("hours", 24),
+    ("days", 31),
+    ("months", 12),
+    ("weekdays", 7),
+)
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -47,7 +58,8 @@ class Calendar:
     1970 in UTC, with ``every 1h offset 5m`` five minutes later. `UsageError` for anything else.
 
     A time that a change of the clock skips comes as soon as the clock goes on; one that comes twice
-    comes once. An expression for many hours (``*/30 * * * *``) goes by the time that really passed.
+    comes the first time. An expression whose minute or hour starts with ``*`` matches whatever the clock shows:
+    nothing in a skipped hour, and twice in a repeated one.
     """
 
     def __init__(self, when: str, zone: str = "UTC") -> None:
@@ -67,6 +79,14 @@ class Calendar:
                 f"{when!r} is not a schedule ({str(error).lower()}); write a cron expression "
                 "such as '0 9 * * MON-FRI', or 'every 15m'"
             ) from None
+
+    def check_new(self) -> None:
+        """Raise `UsageError` for what only a schedule that is stored already may say."""
+        if self._every and _MONTHS.search(self._cron):
+            raise UsageError(
+                f"{self._cron!r} is ambiguous: write m for minutes, or for months '@monthly' or a cron "
+                "expression such as '0 0 1 */3 *'"
+            )
 
     def words(self) -> str:
         """Return the rule in English, such as ``At 03:00 every day``."""
@@ -88,11 +108,10 @@ class Calendar:
         """
         if self._every is not None:
             return Millis(max(0, end - self._every[0] * count + 1))
-        second = instant_of(end // 1000 * 1000 + 1000)
         with suppress(OverflowError):
-            times = CronSim(self._cron, second.astimezone(self._zone), reverse=True)
-            for found in islice(times, count - 1, count):
-                return Millis(max(0, millis_since_epoch(found)))
+            times = CronSim(self._cron, self._wall(end // 1000 * 1000 + 1000), reverse=True)
+            for wall in islice(times, count - 1, count):
+                return Millis(max([0, *(each for each in self._readings(wall) if each <= end)]))
         return Millis(0)
 
     def _times(self, moment: Millis) -> Iterator[Millis]:
@@ -107,11 +126,63 @@ class Calendar:
         return map(Millis, count(first, span))
 
     def _marks(self, moment: Millis) -> Iterator[Millis]:
-        # The library counts in whole seconds and begins after the one that it is given.
-        second = instant_of(moment // 1000 * 1000)
         with suppress(OverflowError):  # the year 10000
-            for found in CronSim(self._cron, second.astimezone(self._zone)):
-                yield Millis(millis_since_epoch(found))
+            for found in self._matches(moment // 1000 * 1000):
+                if found > moment:
+                    yield (moment := Millis(found))
+
+    def _matches(self, second: int) -> Iterator[int]:
+        """Yield the matching times in order, from ``second`` or a little before, perhaps one twice.
+
+        cronsim only gets wall times: its own handling of zones differs by the number of fields, and drops `fold`.
+        """
+        *_, minute, hour = self._cron.split()[:-3]
+        is_fixed = not (minute.startswith("*") or hour.startswith("*"))
+        start = self._wall(second)
+        first, again = self._readings(start)
+        if second == first < again:  # The clock is about to show earlier times once more.
+            start -= timedelta(milliseconds=again - first)
+        repeated: deque[int] = deque()
+        for wall in CronSim(self._cron, start):
+            first, again = self._readings(wall)
+            while repeated and repeated[0] < first:
+                yield repeated.popleft()
+            if first <= again:
+                yield first
+                if first < again and not is_fixed:
+                    repeated.append(again)
+            elif is_fixed:  # Skipped: the clock jumps over it between its two readings.
+                seconds = range(again, first + 1, 1000)
+                yield seconds[bisect_left(seconds, wall, key=self._wall)]
+
+    def _wall(self, moment: int) -> datetime:
+        """Return what the clock of the zone shows at a moment."""
+        return instant_of(moment).astimezone(self._zone).replace(tzinfo=None, fold=0)
+
+    def _readings(self, wall: datetime) -> tuple[int, int]:
+        """Return a wall time by the offsets before and after a change of the clock (PEP 495)."""
+        before, after = (wall.replace(tzinfo=self._zone, fold=fold) for fold in (0, 1))
+        return millis_since_epoch(before), millis_since_epoch(after)
+
+
+def warning_of(when: str, zone: str) -> str:
+    """Return how the times of a valid schedule differ from what it seems to say; empty if they do not."""
+    if not when.strip().lower().startswith("every"):
+        fields = when.split()
+        for field, (unit, size) in zip(fields[::-1], _FIELD_SIZES[::-1], strict=False):
+            if any(int(step) > size for step in re.findall(r"/([0-9]+)", field)):
+                return (
+                    f"{field} is no interval: a cron step starts again after {size} {unit}, so only its "
+                    "first value matches. Write an interval such as 'every 90m'"
+                )
+        return ""
+    found = ["M means minutes here, not months"] if _MONTHS.search(when) else []
+    if zone not in ("UTC", "Etc/UTC"):
+        found.append(
+            f"an interval counts from midnight UTC and ignores the zone {zone}. For local times, write a "
+            "cron expression such as '0 0 * * *'"
+        )
+    return "; ".join(found)
 
 
 def _zone_of(name: str) -> tzinfo:

@@ -7,6 +7,9 @@ the group fires schedules: `raftoral.runtime.schedules.firing`.
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import re
 from dataclasses import replace
 from heapq import merge
 from itertools import chain, islice
@@ -23,9 +26,9 @@ from raftoral.errors import (
     UnknownSchedule,
     UsageError,
 )
-from raftoral.formats import OLDEST
+from raftoral.formats import NEEDS, OLDEST
 from raftoral.ids import Index, Millis
-from raftoral.machines import management, runs, schedules
+from raftoral.machines import management, runs, scheduled, schedules
 from raftoral.machines.commands import (
     Backfill,
     DropSchedule,
@@ -36,8 +39,9 @@ from raftoral.machines.commands import (
 from raftoral.machines.schedules import Spec
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.base.sealing import hidden
-from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar, warning_of
 from raftoral.runtime.views import RecentView, ScheduleView, SpecView
+from raftoral.values import instant_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -49,6 +53,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
 
+log = logging.getLogger("raftoral.schedules")
+
 PAGE_MAX: Final = 100
 """How many schedules travel in one message."""
 
@@ -56,6 +62,11 @@ RECENT: Final = 7
 
 TRIES_MAX: Final = 5
 """How often a change is tried on a schedule that others change too."""
+
+SKEW_MS: Final = 2_000
+"""How far the clock of a caller may be ahead of the cluster's when it names the present."""
+
+_TIME: Final = re.compile(r"[0-9-]+T[0-9:.]+Z")
 
 
 class Schedules:
@@ -77,6 +88,7 @@ class Schedules:
         self._unique = unique
         routing.serve("schedule.show", self._serve_show)
         routing.serve("schedule.runs", self._serve_recent)
+        routing.serve("schedule.live", self._serve_live)
         routing.serve("schedule.list", self._serve_list)
 
     # -------------------------------------------------------------- looking
@@ -89,7 +101,11 @@ class Schedules:
         known = schedules.find(self._routing.state(group), schedule)
         if known is None:
             raise UnknownSchedule(f"there is no schedule {schedule!r:.200}")
-        return await self._opened(_view(known))
+        return await self._opened(self._view(known))
+
+    def _view(self, known: schedules.Schedule) -> ScheduleView:
+        state = self._routing.state(self._routing.group_of(known.id))
+        return _view(known, known.current or scheduled.first(state, known.id))
 
     async def _opened(self, view: ScheduleView) -> ScheduleView:
         try:
@@ -131,7 +147,7 @@ class Schedules:
 
     async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
         if node == self._routing.node:
-            return list(map(_view, self._by_id(groups, "")))
+            return list(map(self._view, self._by_id(groups, "")))
         found: list[ScheduleView] = []
         while True:
             asked: list[Value] = [to_wire(groups), found[-1].id if found else ""]
@@ -147,7 +163,7 @@ class Schedules:
 
     async def _serve_list(self, groups: int | list[int], after: str) -> Value:
         listed = islice(self._by_id(from_wire(groups), after), PAGE_MAX)
-        return [_view(each).plain() for each in listed]
+        return [self._view(each).plain() for each in listed]
 
     # -------------------------------------------------------------- changing
     async def put(self, schedule: str, spec: SpecView) -> ScheduleView:
@@ -161,7 +177,11 @@ class Schedules:
         for _ in range(TRIES_MAX):
             known = await self._known(schedule)
             revision = Index(0) if known is None else Index(known.revision)
-            command = PutSchedule(schedule, stored.encode(), revision, self._next(stored))
+            if known is None or known.spec.when != spec.when:
+                Calendar(spec.when, spec.zone).check_new()
+            unaware = known is None or known.spec.overlap == schedules.ALLOW
+            live = await self._live(schedule) if unaware and self._tracks(spec) else []
+            command = PutSchedule(schedule, stored.encode(), revision, self._next(stored), live)
             try:
                 await self._say(schedule, command)
             except ScheduleConflict:
@@ -170,6 +190,37 @@ class Schedules:
         raise ScheduleConflict(
             f"schedule {schedule} was changed by other requests at the same time; try again"
         )
+
+    def _tracks(self, spec: SpecView) -> bool:
+        """Return whether a schedule has to know all its live runs, and its group can."""
+        is_upgraded = management.cluster_format(self._routing.topology) >= NEEDS["reportend"]
+        return is_upgraded and spec.overlap != schedules.ALLOW
+
+    async def _live(self, schedule: str) -> list[str]:
+        """Return the newest live runs with ids of a schedule, which need not exist."""
+
+        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+            if node == self._routing.node:
+                return await self._serve_live(groups, schedule)
+            return await self._routing.call(node, "schedule.live", [[*groups], schedule])
+
+        try:
+            found = await self._routing.ask_nodes(ask, self._routing.groups())
+        except Unavailable as error:
+            log.warning("schedule %s may overlap runs that started before it: %s", schedule, error)
+            return []
+        return sorted(chain.from_iterable(found))[-schedules.BACKFILL_MAX :]
+
+    async def _serve_live(self, groups: list[GroupId], schedule: str) -> Value:
+        self._routing.check_here(groups)
+        prefix = f"{schedule}@"
+        ids = (
+            each
+            for group in groups
+            for each in scheduled.live_ids(self._routing.state(group), prefix)
+        )
+        own = sorted(each for each in ids if _TIME.fullmatch(each, len(prefix)))
+        return [*own[-schedules.BACKFILL_MAX :]]
 
     async def _known(self, schedule: str) -> ScheduleView | None:
         try:
@@ -237,14 +288,35 @@ class Schedules:
         moment = Millis(at) if at is not None else self._now()
         if moment < 0:
             raise UsageError("the moment that names a run is not before 1970")
+        if moment > self._now():
+            await self._check_unused(schedule, moment)
         await self._start(schedule, lambda _view: [moment])
         return (await self._appeared(schedule, [moment]))[0]
+
+    async def _check_unused(self, schedule: str, moment: Millis) -> None:
+        """Refuse a moment ahead that the schedule needs for a run of its own; wait for one that is near."""
+        spec = (await self.show(schedule)).spec
+        if not Calendar(spec.when, spec.zone).between(moment, moment, 1):
+            return
+        if (ahead := moment - self._now()) > SKEW_MS:
+            raise UsageError(
+                f"schedule {schedule} is due at {instant_of(moment).isoformat()}, and would start no run "
+                "then if one had that id already; trigger it without a time, or with a past one"
+            )
+        await asyncio.sleep(ahead / 1_000)
 
     async def backfill(self, schedule: str, start: int, end: int) -> list[RunId]:
         """Start a run for each time of a schedule from ``start`` to ``end``; return their ids.
 
-        Times whose runs there were already start none. `LimitExceeded` above 1,000.
+        Times whose runs there were already start none. Those that have not come are left to the schedule.
+        `LimitExceeded` above 1,000.
         """
+        if start > self._now() + SKEW_MS:
+            raise UsageError(
+                f"a backfill starts the runs of past times, and {instant_of(start).isoformat()} has not "
+                "come; to start a run now, trigger the schedule"
+            )
+        end = min(end, self._now())
 
         def times(view: ScheduleView) -> list[Millis]:
             limit = schedules.BACKFILL_MAX
@@ -277,8 +349,9 @@ class Schedules:
         for _ in range(TRIES_MAX):
             view = await self.show(schedule)
             found = times(view)
+            command = Backfill(schedule, Index(view.revision), [*found], self._tracks(view.spec))
             try:
-                await self._say(schedule, Backfill(schedule, Index(view.revision), [*found]))
+                await self._say(schedule, command)
             except ScheduleConflict:
                 continue
             return found
@@ -290,20 +363,22 @@ class Schedules:
         await self._routing.propose(self._routing.group_of(schedule), command.encode())
 
 
-def _view(known: schedules.Schedule) -> ScheduleView:
+def _view(known: schedules.Schedule, current: str) -> ScheduleView:
+    spec = known.plan
     return ScheduleView(
         id=known.id,
-        spec=_spec_view(known.plan),
+        spec=_spec_view(spec),
         revision=known.revision,
         next_at=known.due or 0,
         paused=known.paused is not None,
         reason=known.paused or "",
-        current=known.current,
+        current=current,
         waiting_at=known.waiting,
         last_at=known.last_at,
         fired=known.fired,
         left_out=known.left_out,
         missed=len(known.behind),
+        warning=warning_of(spec.when, spec.zone),
     )
 
 
@@ -323,4 +398,5 @@ def _spec_view(spec: Spec) -> SpecView:
 
 def _view_of(plain: Value) -> ScheduleView:
     fields = cast("dict[str, Any]", plain)
-    return ScheduleView(**{**fields, "spec": SpecView(**fields["spec"])})
+    spec = SpecView(**fields["spec"])
+    return ScheduleView(**{**fields, "spec": spec, "warning": warning_of(spec.when, spec.zone)})

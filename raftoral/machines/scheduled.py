@@ -1,0 +1,93 @@
+"""The live runs of a schedule that did not start on time: triggered, backfilled, retried, or from before a change.
+
+Owns their records in the schedule's group, so that its overlap rule counts them. The group asks each run to report
+its end; a run that has ended or does not exist reports at once, so no record outlives its run.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.ids import RunId
+from raftoral.machines import commands, layout, outbox, runs
+from raftoral.machines.children import Parent, parent_of
+from raftoral.machines.outbox import Say
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.runs import Run
+    from raftoral.machines.step import Step
+
+
+# ------------------------------------------------------------------ in the schedule's group
+def add(step: Step, schedule: str, run_id: RunId, begun: int = 0) -> None:
+    """Count a run as live until it reports its end; ``begun`` is the message that starts it, if any."""
+    step.txn.put(layout.scheduled_key(schedule, run_id), pack_record([begun, False]))
+    ask(step, schedule, run_id)
+
+
+def ask(step: Step, schedule: str, run_id: RunId) -> None:
+    """Ask a run to report its end to a schedule."""
+    outbox.post(step, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
+
+
+def remove(step: Step, schedule: str, run_id: str) -> bool:
+    """Stop counting a run; return whether it was counted."""
+    key = layout.scheduled_key(schedule, run_id)
+    if step.txn.get(key) is None:
+        return False
+    step.txn.delete(key)
+    return True
+
+
+def first(reader: Reader, schedule: str) -> str:
+    """Return the oldest of the runs; empty if there is none."""
+    prefix = layout.scheduled_key(schedule, "")
+    return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
+
+
+def close_all(step: Step, schedule: str, how: str) -> None:
+    """Cancel or terminate the runs, each once."""
+    prefix = layout.scheduled_key(schedule, "")
+    for key, data in [*step.txn.scan(prefix)]:
+        begun, is_closed = unpack_record(data)
+        if not is_closed:
+            outbox.close(step, begun, RunId(key[len(prefix) :].decode()), how)
+            step.txn.put(key, pack_record([begun, True]))
+
+
+def ask_again(step: Step, schedule: str) -> None:
+    """Ask all the runs once more, since a restored group may have lost the request."""
+    prefix = layout.scheduled_key(schedule, "")
+    for key, _ in [*step.txn.scan(prefix)]:
+        ask(step, schedule, RunId(key[len(prefix) :].decode()))
+
+
+# ------------------------------------------------------------------ in the run's group
+def live_ids(reader: Reader, prefix: str) -> Iterator[str]:
+    """Yield the ids of the live runs that start with a prefix."""
+    for key, _ in reader.scan(layout.LIVE + prefix.encode()):
+        yield key[len(layout.LIVE) :].decode()
+
+
+def report_end(step: Step, command: commands.ReportEnd) -> Result:
+    """Have a run report its end to its schedule, at once if it is not live."""
+    run = runs.find(step.txn, runs.check_run_id(command.run_id))
+    schedule = runs.check_run_id(command.schedule)
+    if run is None or not run.live:
+        outbox.post(step, Say(schedule, commands.ScheduledEnded(schedule, command.run_id).encode()))
+    elif (parent := parent_of(run.parent)) is None or not parent.awaited:
+        awaiting = Parent(schedule, 0, "", awaited=True, asked=step.index)
+        runs.put(step.txn, run._replace(parent=awaiting.encode()), run)
+    return ["ok", "asked"]
+
+
+def announce(step: Step, run: Run) -> None:
+    """Notify the schedule of a run, if it has one, that the run is live again."""
+    parent = parent_of(run.parent)
+    if parent is not None and not parent.path:
+        outbox.post(step, Say(parent.id, commands.ScheduledLive(parent.id, run.id).encode()))

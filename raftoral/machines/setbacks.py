@@ -1,0 +1,233 @@
+"""Which failures and timeouts in a history led to the run's end. Pure functions of events.
+
+A history does not record what the code caught, so the order of events decides. A failure is *handled* if the run
+made progress behind it, in the same branch or after its group: attempting it again could do the work of its
+fallback twice. What only follows the failure that ended the run is cleanup, not progress.
+
+These rules are replicated: a change needs a new format.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeGuard
+
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.failures import outcome_unknown
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptClaimed,
+    BranchesOpened,
+    CallbackEnded,
+    ChildAbandoned,
+    ChildEnded,
+    ChildRequested,
+    SignalReceived,
+    TimerFired,
+    UpdateAnswered,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from raftoral.replay.history import Event
+    from raftoral.values import Value
+
+Ended: TypeAlias = ActivityEnded | ChildEnded | CallbackEnded
+
+Lane: TypeAlias = tuple[str, ...]
+"""Where a step runs: group and branch of each group around it, the outermost first."""
+
+
+class Blame(NamedTuple):
+    """Positions in a history: what led to its end, and the failures that have to stay as they are."""
+
+    causes: frozenset[int]
+    handled: frozenset[int]
+
+
+def is_failure(event: Event) -> TypeGuard[Ended]:
+    """Return whether a step failed by itself: it is no compensation, and its branch was not cancelled."""
+    failed = isinstance(event, Ended) and not event.ok and not event.path.startswith(UNDO)
+    return failed and not _is_cut_off(event)
+
+
+def of_failed(
+    events: Sequence[Event], undone: Collection[str], is_end: Callable[[Value], bool]
+) -> Blame:
+    """Return the blame for a failed run; ``is_end`` says whether it ended with that very failure."""
+    history = _History(events, undone)
+    same = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
+    last = history.deciding(same) if same else history.last_setback()
+    if last is None:
+        return history.blame(len(events), None, (), lambda _at: False)
+
+    def belongs(at: int) -> bool:
+        if _are_concurrent(history.lanes[at], history.lanes[last]):
+            return is_failure(events[at]) or (not same and history.is_timeout(at))
+        is_alike = not same or _name(events[at]) == _name(events[last])
+        return at < last and is_failure(events[at]) and is_alike
+
+    return history.blame(len(events), last, {*same}, belongs)
+
+
+def of_stopped(events: Sequence[Event], undone: Collection[str], stopped_at: int) -> Blame:
+    """Return the blame for a run that was cancelled or terminated at a position: no step caused that."""
+    return _History(events, undone).blame(stopped_at, None, (), lambda _at: False)
+
+
+class _Later:
+    """The events of one kind that a walk from the end of a history has passed."""
+
+    def __init__(self) -> None:
+        self._inside: Counter[Lane] = Counter()
+
+    def add(self, lane: Lane) -> None:
+        self._inside.update(lane[:length] for length in range(len(lane) + 1))
+
+    def follow(self, lane: Lane) -> bool:
+        """Return whether any of them is not in a branch beside that lane."""
+        inside = self._inside
+        beside = sum(
+            inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
+        )
+        return inside[()] > beside
+
+
+class _History:
+    """The events of a run, each with its lane."""
+
+    def __init__(self, events: Sequence[Event], undone: Collection[str]) -> None:
+        self._events = events
+        self._undone = undone
+        self._sizes = {each.path: each.n for each in events if isinstance(each, BranchesOpened)}
+        self._claimed = {each.path for each in events if isinstance(each, AttemptClaimed)}
+        self.lanes = [self._lane(getattr(each, "path", "")) for each in events]
+        self._races = self._find_races()
+
+    def _lane(self, path: str) -> Lane:
+        lane: list[str] = []
+        scopes, prefix = path.split("/"), ""
+        for scope, following in pairwise(scopes):
+            keys = (prefix + scope[:at] for at, sign in enumerate(scope) if sign == "[")
+            if prefix + scope in self._sizes:
+                lane += prefix + scope, following
+            elif group := next((each for each in keys if each in self._sizes), None):
+                lane += group, scope
+            prefix += f"{scope}/"
+        return tuple(lane)
+
+    def _find_races(self) -> set[str]:
+        """Return the groups that ended before all of their branches had."""
+        active: defaultdict[str, set[str]] = defaultdict(set)
+        found: set[str] = set()
+        for event, lane in zip(self._events, self.lanes, strict=True):
+            if _is_cut_off(event):
+                found.update(lane[::2])
+            elif isinstance(event, Ended | SignalReceived | UpdateAnswered | TimerFired):
+                for group, branch in zip(lane[::2], lane[1::2], strict=True):
+                    active[group].add(branch)
+        return found | {group for group, size in self._sizes.items() if len(active[group]) < size}
+
+    def is_timeout(self, at: int) -> bool:
+        """Return whether an event may end a time limit: that of a signal, or a sleep in a race."""
+        event = self._events[at]
+        if not isinstance(event, TimerFired):
+            return False
+        is_sleep = event.path.rpartition("/")[2].startswith("sleep#")
+        return not is_sleep or not self._races.isdisjoint(self.lanes[at][::2])
+
+    def _has_effect(self, event: Event) -> bool:
+        match event:
+            case ActivityEnded(path, ok=True):
+                return not path.startswith(UNDO) and path not in self._undone
+            case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
+                return True
+            case _:
+                return isinstance(event, SignalReceived) or (
+                    isinstance(event, ChildRequested) and event.detached
+                )
+
+    def _must_not_repeat(self, event: Event) -> bool:
+        """Return whether a step that may run at most once has failed, but may have worked."""
+        return (
+            isinstance(event, ActivityEnded)
+            and event.path in self._claimed
+            and (event.attempts <= 1 or _name(event) == "Interrupted")
+            and _is_in_doubt(event)
+        )
+
+    def deciding(self, same: Sequence[int]) -> int:
+        """Return which of several equal failures ended the run: the last whose branch was not cancelled."""
+        wanted, cut_off = {*same}, _Later()
+        for at in reversed(range(len(self._events))):
+            if at in wanted and not cut_off.follow(self.lanes[at]):
+                return at
+            if _is_cut_off(self._events[at]):
+                cut_off.add(self.lanes[at])
+        return same[-1]
+
+    def last_setback(self) -> int | None:
+        """Return the last failure or timeout behind which nothing had an effect; None if there is none."""
+        effects = _Later()
+        for at in reversed(range(len(self._events))):
+            event, lane = self._events[at], self.lanes[at]
+            if self._has_effect(event) or self._must_not_repeat(event):
+                effects.add(lane)
+            elif (is_failure(event) or self.is_timeout(at)) and not effects.follow(lane):
+                return at
+        return None
+
+    def blame(
+        self, until: int, last: int | None, same: Collection[int], belongs: Callable[[int], bool]
+    ) -> Blame:
+        """Sort the setbacks. Progress counts before ``until``; ``last`` is the one that ended the run."""
+        causes, handled = set[int](), set[int]()
+        progress, doubts = _Later(), _Later()
+        for at in reversed(range(len(self._events))):
+            event, lane = self._events[at], self.lanes[at]
+            if at == last:
+                causes.add(at)
+            elif is_failure(event):
+                # A later step that may have worked is a fallback too, unless this one may have as well.
+                passed = progress.follow(lane) or (doubts.follow(lane) and not _is_in_doubt(event))
+                if at in same and last is not None and at > last:
+                    causes.add(at)
+                elif at not in same and (passed or self._must_not_repeat(event)):
+                    handled.add(at)
+                elif not passed and belongs(at):
+                    causes.add(at)
+            elif isinstance(event, TimerFired) and not progress.follow(lane) and belongs(at):
+                causes.add(at)
+            is_cleanup = (
+                last is not None and at > last and not _are_concurrent(lane, self.lanes[last])
+            )
+            if at >= until or is_cleanup:
+                continue
+            if self._has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
+                progress.add(lane)
+            elif is_failure(event) and _is_in_doubt(event):
+                doubts.add(lane)
+        return Blame(frozenset(causes), frozenset(handled))
+
+
+def _are_concurrent(one: Lane, other: Lane) -> bool:
+    """Return whether two lanes are in different branches of one group."""
+    differing = (at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1])
+    return next(differing, 0) % 2 == 1
+
+
+def _name(event: Event) -> Value:
+    failed = isinstance(event, Ended) and not event.ok
+    return event.value[0] if failed and isinstance(event.value, list) else None  # type: ignore[union-attr]
+
+
+def _is_in_doubt(event: Ended) -> bool:
+    return not event.ok and outcome_unknown(event.value)
+
+
+def _is_cut_off(event: Event) -> bool:
+    return isinstance(event, ChildAbandoned) or (
+        isinstance(event, ActivityEnded) and _name(event) == "Cancelled"
+    )
