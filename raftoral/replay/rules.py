@@ -37,6 +37,8 @@ class Rules:
     """Whether a group with a limit may have more branches in all than may run at once."""
     marks_done: bool = True
     """Whether a ``BadResult`` records that its activity has done its work, so that a saga can compensate it."""
+    keys_are_data: bool = True
+    """Whether `.rwf` takes the idempotency keys and keys of queues that Python takes; else only step names."""
 
 
 CURRENT: Final = Rules(number=1, format=3)
@@ -49,6 +51,7 @@ EARLIER: Final = Rules(
     explains_failures=False,
     long_fan_outs=False,
     marks_done=False,
+    keys_are_data=False,
 )
 """The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from there is finished."""
 

@@ -68,6 +68,8 @@ from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
 from raftoral.runtime.history.rhx import exported
 from raftoral.testing.mocks import Takes, limits_of, outcome_of
+from raftoral.testing.queueing import Queueing, Ticket
+from raftoral.testing.timing import limited
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -180,6 +182,7 @@ class World:
         self._crashing: bool | None = None
         self._parts_told: list[tuple[str, str, RaftoralError | None]] = []
         self._lost: dict[tuple[RunId, str], Millis] = {}
+        self._queueing = Queueing()
         self._rejoins = False
         self._crashes = 0
         self.propose(commands.OwnSlots(b"\xff" * (SLOTS // 8)))
@@ -254,6 +257,7 @@ class World:
             parent,
             self._loader.search(definition),
             rules=CURRENT.number,
+            thorough=policy != commands.JOIN,
         )
 
     def signal(
@@ -341,6 +345,7 @@ class World:
         moments = [heap[0][0] for heap in (self._alarms, self._planned) if heap]
         for live in self._live.values():
             moments += [each.ends_at for each in live.attempts.values()]
+        moments += self._queueing.moments(self.clock)
         if not moments:
             return False
         self.clock = max(self.clock, min(moments))
@@ -366,7 +371,27 @@ class World:
             return True
         if self._deliver():
             return True
-        return any(self._advance(live) for live in list(self._live.values()))
+        return any(self._advance(live) for live in list(self._live.values())) or self._admit()
+
+    def _admit(self) -> bool:
+        """Let one attempt leave its queue; return whether the limits allow any."""
+        if not self._queueing:
+            return False
+        attempts = (each for live in self._live.values() for each in live.attempts.values())
+        running = filter(None, (self._loader.place_of(each.effect) for each in attempts))
+        ticket = self._queueing.take(running, self.clock)
+        if ticket is not None:
+            self._live[ticket.run_id].to_begin.append(ticket.wait)
+        return ticket is not None
+
+    def _enqueue(self, live: Live, wait: ComputeWait) -> None:
+        """Have an attempt wait in its queue, if the limits of that are known here."""
+        place = self._loader.place_of(wait.effect)
+        queue = place and (place.declared or self.registry.queues.get(place.queue))
+        if place and queue:
+            self._queueing.add(Ticket(live.core.run.id, wait, place, queue.limits))
+        else:
+            live.to_begin.append(wait)
 
     def _advance(self, live: Live) -> bool:
         """Carry out the next thing that the owner of a run has to do: one event, or one attempt."""
@@ -388,12 +413,15 @@ class World:
         for path, at in ready.wake:
             heapq.heappush(self._alarms, (at, (live.core.run.id, path)))
         for path in ready.drop:
-            del live.attempts[path]
+            live.attempts.pop(path, None)
+            self._queueing.remove(live.core.run.id, path)
         for path, cut in ready.stop:
-            if cut:
-                del live.attempts[path]
+            if cut or path not in live.attempts:
+                live.attempts.pop(path, None)
+                self._queueing.remove(live.core.run.id, path)
                 live.core.step(AttemptEnded(path, as_error(STOPPED)))
-        live.to_begin += ready.begin
+        for wait in ready.begin:
+            self._enqueue(live, wait)
         for command in ready.aside:
             raise UsageError(f"signal {command.signal_id} does not fit: {command.reason}")
         if ready.park is not None:
@@ -470,7 +498,10 @@ class World:
 
     def _call(self, wait: ComputeWait, context: ActivityContext) -> Any:
         call = wait.effect.call
-        function = self.choose(call.activity, self.registry.implementation(call)[0])
+        real = self.registry.implementation(call)[0]
+        function = self.choose(
+            call.activity, real and limited(real, wait, context.pulse, self.clock)
+        )
         args, kwargs = deepcopy((call.args, dict(call.kwargs)))
         variables = copy_context()
         variables.run(attempt_context.set, context)
@@ -600,6 +631,7 @@ class World:
 
     def _close(self, run_id: RunId) -> None:
         live = self._live.pop(run_id, None)
+        self._queueing.remove(run_id)
         if live is not None and live.core.replay is not None:
             live.core.replay.close()
 
@@ -618,7 +650,7 @@ class World:
         return self._chance.randrange(below)
 
     def is_limited(self, _wait: ComputeWait) -> bool:
-        """Return False: a test waits in no queue."""
+        """Return False: the world itself holds attempts back, and needs no permits."""
         return False
 
     def paced(self, events: Sequence[bytes]) -> Sequence[bytes]:

@@ -344,7 +344,7 @@ def test_outcomes_are_values() -> None:
         ("for x in [1, 1] by x parallel { compute a.b(x) }", "BadKey"),
         ('for x in ["a/b"] by x { log x }', "BadKey"),
         ("for x in range(5_000) parallel { compute a.b(x) }", "TooLarge"),
-        ('compute a.b(1) key "a/b"', "BadKey"),
+        ('compute a.b(1) key "a\\nb"', "BadKey"),
         ("compute a.b(1) deadline 0s", "OutOfRange"),
     ],
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from raftoral.errors import WorkflowFailed
+from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.boundary import Misfit, Payload
 from raftoral.lang.evaluate.expressions import nothing
 from raftoral.lang.evaluate.frames import (
@@ -33,8 +33,9 @@ from raftoral.replay.effects import (
     StartWorkflow,
     Update,
 )
+from raftoral.replay.effects.base import check_idempotency_key
 from raftoral.replay.effects.compute import ONCE
-from raftoral.replay.effects.queues import Place
+from raftoral.replay.effects.queues import Place, queue_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -235,7 +236,7 @@ def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
             None if part is None else positive(part(f), word)
             for part, word in zip(parts, words, strict=True)
         ]
-        own = None if token is None else _own_key(token(f))
+        own = None if token is None else _idempotency_key(f, token(f))
         return Options(make_policy(f), within, by, silence, once, own, place=make_place(f))
 
     return make
@@ -243,12 +244,25 @@ def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
 
 def _place(c: Compiler, queue: str, by: Node | None) -> Callable[[Frame], Place]:
     key = c.maybe(by)
-    return lambda f: (
-        Place(queue) if key is None else Place(queue, _own_key(key(f), "the key of a queue"))
-    )
+    return lambda f: Place(queue) if key is None else Place(queue, _queue_key(f, key(f)))
 
 
-def _own_key(text: str, what: str = "an idempotency key") -> str:
+def _queue_key(f: Frame, text: str) -> str:
+    if text and f[0].shared.rules.keys_are_data:
+        return queue_key(text)
+    return _plain_key(text, "the key of a queue")
+
+
+def _idempotency_key(f: Frame, text: str) -> str:
+    if not f[0].shared.rules.keys_are_data:
+        return _plain_key(text, "an idempotency key")
+    try:
+        return check_idempotency_key(text)
+    except UsageError as error:
+        raise WorkflowFailed("BadKey", str(error)) from None
+
+
+def _plain_key(text: str, what: str) -> str:
     if not 1 <= len(text) <= KEY_MAX or "/" in text or not text.isprintable():
         raise WorkflowFailed("BadKey", f"{what} has 1 to {KEY_MAX} printable characters and no `/`")
     return text

@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
 from raftoral.errors import UsageError
 from raftoral.replay.effects.activities import Invocation, RetryPolicy, invocation_of
-from raftoral.replay.effects.base import Effect, Span, as_span, check_key, positive
+from raftoral.replay.effects.base import (
+    Effect,
+    Span,
+    as_span,
+    check_idempotency_key,
+    check_key,
+    positive,
+)
 from raftoral.replay.effects.queues import PRIORITY, place_in
 
 if TYPE_CHECKING:
@@ -177,8 +184,11 @@ class Compute(Effect[T]):
         return self._with(place=place_in(queue, key, priority))
 
     def idempotency_key(self, key: str) -> Compute[T]:
-        """Return this effect with a key of your own for the activity, instead of run and path."""
-        return self._with(token=check_key(key))
+        """Return this effect with a key of your own for the activity, instead of run and path.
+
+        It is any text of 1 to 1,000 printable characters.
+        """
+        return self._with(token=check_idempotency_key(key))
 
     def compensate(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Compute[T]:
         """Return this effect with the activity that takes it back, for the `Saga` around it.

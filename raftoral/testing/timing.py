@@ -1,0 +1,110 @@
+"""Time limits for real activities in a test, which run on the machine's clock and not on the world's.
+
+A call that keeps its limits takes no time in the world, so that tests stay deterministic. One that exceeds a limit
+is cancelled as on a node, and takes as long in the world as it really did.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+from raftoral.testing.mocks import Takes
+from raftoral.values import millis_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from raftoral.ids import Millis
+    from raftoral.replay.context import Pulse
+    from raftoral.replay.waits import ComputeWait
+
+
+def limited(
+    function: Callable[..., Any], wait: ComputeWait, pulse: Pulse, now: Millis
+) -> Callable[..., Any]:
+    """Return an activity's function under the timeout, heartbeat and deadline of its step."""
+    options = wait.effect.options
+    if options.within is None and options.heartbeat is None and wait.due is None:
+        return function
+    within = math.inf if options.within is None else millis_of(options.within)
+    silence = math.inf if options.heartbeat is None else millis_of(options.heartbeat)
+    total = min(within, math.inf if wait.due is None else wait.due - now)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with _Watch(pulse, total, silence) as watch:
+            try:
+                outcome = function(*args, **kwargs)
+                if inspect.iscoroutine(outcome):
+                    outcome = asyncio.run(watch.awaited(outcome))
+            except (Exception, asyncio.CancelledError):
+                if not watch.is_late():
+                    raise
+                outcome = None
+            return watch.taken() if watch.is_late() else outcome
+
+    return call
+
+
+class _Watch:
+    """The clock of one call, in milliseconds since its start, and a thread that cancels it when it is late."""
+
+    def __init__(self, pulse: Pulse, total: float, silence: float) -> None:
+        self._pulse = pulse
+        self._total = total
+        self._silence = silence
+        self._started = time.monotonic()
+        self._beats = [0]
+        self._over = threading.Event()
+        self._cancel: Callable[[], object] = lambda: None
+        self._thread = threading.Thread(
+            target=self._watch, name="raftoral-test-limits", daemon=True
+        )
+
+    def __enter__(self) -> _Watch:
+        self._pulse.clock = self._beat  # A heartbeat reads the clock.
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._over.set()
+        self._thread.join()
+
+    def _now(self) -> int:
+        return int((time.monotonic() - self._started) * 1_000)
+
+    def _beat(self) -> float:
+        if not self.is_late():
+            self._beats.append(self._now())
+        return 0.0
+
+    def _limit(self) -> float:
+        return min(self._total, self._beats[-1] + self._silence)
+
+    def is_late(self) -> bool:
+        return self._now() > self._limit()
+
+    def taken(self) -> Takes:
+        """Return a late call as a mock would describe it."""
+        return Takes(f"{int(self._limit()) + 1}ms", beats=tuple(f"{at}ms" for at in self._beats))
+
+    def _watch(self) -> None:
+        while not self.is_late():
+            if self._over.wait(min(60, (self._limit() + 1 - self._now()) / 1_000)):
+                return
+        self._pulse.cancelled = True
+        try:
+            self._cancel()
+        except RuntimeError:
+            return  # Its loop has closed meanwhile.
+
+    async def awaited(self, work: Coroutine[Any, Any, Any]) -> Any:
+        task = asyncio.ensure_future(work)
+        self._cancel = lambda: task.get_loop().call_soon_threadsafe(task.cancel)
+        if self.is_late():
+            task.cancel()
+        return await task
