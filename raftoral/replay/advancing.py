@@ -154,6 +154,8 @@ class Advancing:
     def __init__(self, run_id: RunId, *, lockstep: bool, observe: Observer | None) -> None:
         self.run_id = run_id
         self.waits: dict[str, Wait] = {}
+        self.logged_at: dict[str, tuple[str, int]] = {}
+        """File and line of each `Log` that was new to the history, for the owner to take."""
         self.changed: dict[str, None] = {}
         self.ended = False
         self.restarting = False
@@ -355,7 +357,8 @@ class Advancing:
                 return None
             case Log(text, key):
                 path = self._path(branch, key, "log")
-                self._emit(branch, path, encode(Logged(path, str(text))))
+                if not self._emit(branch, path, encode(Logged(path, str(text)))) and self.body:
+                    self.logged_at[path] = self.body.where(branch.generator)
                 return None
             case StartWorkflow():
                 return self._ask_child(branch, effect, self._path(branch, effect.key, "start"))

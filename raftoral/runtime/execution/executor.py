@@ -648,15 +648,29 @@ class Executor:
             live.core.step(MailArrived(name))
 
     def _write_log(self, run: Run, events: list[bytes]) -> None:
+        """Log the lines of a run as its code's own: with the file and line of each `Log`."""
         for data in filter(is_log, events):
-            line = decode(data)
+            line, live = decode(data), self.live.get(run.id)
             assert isinstance(line, Logged)
-            log.info(
-                "run %s: %s",
-                run.id,
-                "encrypted" if run.encrypted else line.text,
-                extra={**_about(run), "step": line.path},
-            )
+            replay = None if live is None else live.core.replay
+            place = None if replay is None else replay.logged_at.pop(line.path, None)
+            if log.isEnabledFor(logging.INFO):
+                file, number = place or (run.name, 0)
+                args = run.id, "encrypted" if run.encrypted else line.text
+                extra = {**_about(run), "step": line.path}
+                log.handle(
+                    log.makeRecord(
+                        log.name,
+                        logging.INFO,
+                        file,
+                        number,
+                        "run %s: %s",
+                        args,
+                        None,
+                        run.name,
+                        extra,
+                    )
+                )
 
     # -------------------------------------------------------------- looking at runs
     def _work(self) -> None:

@@ -268,6 +268,19 @@ def _parked(seen: Seen) -> Iterator[WarningView]:
         )
 
 
+def _queues(seen: Seen) -> Iterator[WarningView]:
+    for group in seen.groups:
+        if names := group.undeclared_queues:
+            more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+            yield WarningView(
+                "queue_undeclared",
+                "warning",
+                f"work waits in queues that are not declared, and so let nothing start: {', '.join(names[:5])}{more}",
+                "Add each to `Registry(queues=...)`, or give it limits: `raftoral queues set NAME --concurrency N`",
+                group=group.id,
+            )
+
+
 _RULES: Final = (
     _majorities,
     _silent_nodes,
@@ -280,6 +293,7 @@ _RULES: Final = (
     _differences,
     _gaps,
     _parked,
+    _queues,
 )
 
 

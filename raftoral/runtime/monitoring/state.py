@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from raftoral.errors import RaftoralError
 from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import keys, management, planner, runs
+from raftoral.machines import keys, management, planner, queues, runs
 from raftoral.machines.commands import MoveMember
 from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
@@ -179,7 +179,12 @@ def _group_view(engine: Observed, group: GroupId, meant: list[NodeId]) -> GroupV
         meant=sorted(meant),
         parked_runs=0 if group == MANAGEMENT else _count(runs.parked_ids(host.groups[group].state)),
         difference=engine.services.comparing.differences.get(group, ""),
+        undeclared_queues=[] if group == MANAGEMENT else _undeclared(host.groups[group].state),
     )
+
+
+def _undeclared(state: Reader) -> list[str]:
+    return [each.name for each in queues.queues(state) if each.waiting and each.limits is None]
 
 
 def _count(found: Iterable[object]) -> int:

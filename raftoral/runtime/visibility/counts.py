@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
 from raftoral.formats import OLDEST
 from raftoral.ids import RunId
-from raftoral.machines import counting, listing, management, queued, runs
+from raftoral.machines import counting, listing, management, queued, queues, runs
 from raftoral.machines.commands import CountRuns
 from raftoral.machines.counting import Cause
 from raftoral.replay.wording import last_key
+from raftoral.runtime.base.routing import to_wire
 from raftoral.runtime.execution.census import Census, Stand
-from raftoral.runtime.views import AttentionView, CauseView, CountView
+from raftoral.runtime.pages import cursor_of
+from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
 from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded
 from raftoral.runtime.why import awaited, failing, literal, main_step
 
@@ -156,31 +158,45 @@ class Counts:
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
         rows = []
+        waiting: dict[str, list[Any]] = {}
         for group in groups:
             await self._counted(group)
             state = self._routing.state(group)
-            needy = (each for each in counting.causes(state) if self._needs_person(state, each[0]))
-            for cause, number in [*islice(needy, CAUSES_MAX + 1)]:
-                rows.append([cause, number, [*islice(counting.runs_of(state, cause), EXAMPLES)]])
+            enough = len(rows) + CAUSES_MAX + 1
+            for cause, number in counting.causes(state):
+                if self._is_expected(cause):
+                    continue
+                oldest = [*islice(counting.runs_of(state, cause), EXAMPLES)]
+                queue = _queue_of(state, oldest) if cause.kind == runs.PAUSED else ""
+                (waiting.setdefault(queue, []) if queue else rows).append([cause, number, oldest])
+                if len(rows) == enough:
+                    break
+        for queue, stuck in waiting.items():
+            if await self._is_undeclared(queue):
+                rows += stuck
         return _merged(rows)
 
-    def _needs_person(self, state: Reader, cause: Cause) -> bool:
-        if cause.kind == runs.FAILED:
-            return not self._lookup.declares(cause.workflow, cause.version, cause.detail)
-        if cause.kind != runs.PAUSED:
-            return True
-        # Runs of one cause are paused for the same reason, so the first stands for all.
-        first = [
-            runs.find(state, RunId(each)) for _, each in islice(counting.runs_of(state, cause), 1)
-        ]
-        return not any(run and queued.waits(run) for run in first)
+    def _is_expected(self, cause: Cause) -> bool:
+        is_failed = cause.kind == runs.FAILED
+        return is_failed and self._lookup.declares(cause.workflow, cause.version, cause.detail)
+
+    async def _is_undeclared(self, name: str) -> bool:
+        group = self._routing.group_of(name)
+        if self._routing.is_here(group):
+            queue = queues.find(self._routing.state(group), name)
+            return queue is not None and queue.limits is None
+        with suppress(Unavailable):
+            listed: Any = await self._routing.ask(group, "queue.list", [to_wire([group])])
+            views = (QueueView(*each) for each in listed)
+            return any(each.name == name and not each.declared for each in views)
+        return False
 
     async def _listed(self, where: str) -> list[Any]:
         found: Counter[tuple[str, str, int]] = Counter()
         after = None
         while page := await self._lists.page(listing.Filter(where=where), LIST_MAX, after):
             found.update((run.status, run.name, run.version) for run in page)
-            after = page[-1].id
+            after = cursor_of(page[-1])
         return [[*key, number] for key, number in found.items()]
 
     # -------------------------------------------------------------- what owners know
@@ -227,6 +243,12 @@ class Counts:
         if run.status == runs.RUNNING and live and live.vault and live.vault.problem:
             stand = stand._replace(need="failing", name="", error="CodecFailed")
         census.put(run_id, stand, since)
+
+
+def _queue_of(state: Reader, oldest: list[Any]) -> str:
+    """Return the queue that the paused runs of one cause wait in, if any: the first stands for all."""
+    first = (runs.find(state, RunId(each)) for _, each in oldest[:1])
+    return next((run.queue[1] for run in first if run and queued.waits(run)), "")
 
 
 def _merged(rows: list[Any]) -> list[Any]:
