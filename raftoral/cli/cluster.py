@@ -1,9 +1,10 @@
-"""`status`, `doctor`, `groups`, `upgrade`, `version`: what a cluster looks like, and what is wrong with it."""
+"""`status`, `doctor`, `groups`, `replicas`, `upgrade`, `version`: what a cluster looks like, and what is wrong with it."""
 
 from __future__ import annotations
 
 import platform
 import sys
+import time
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -14,7 +15,7 @@ from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftoral.runtime.views import GroupView
+    from raftoral.runtime.views import ClusterView, GroupView
 
 
 FEW: Final = 8
@@ -36,6 +37,7 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
             ("node", f"{view.node} {view.name}".strip()),
             ("data", view.data or "memory"),
             ("definitions", str(view.definitions)),
+            *_redundancy(view),
         ]
     )
     _groups(view.groups)
@@ -109,6 +111,63 @@ def groups(
             ],
         )
         print(view.plan)
+
+
+Count = Annotated[
+    int | None, typer.Argument(metavar="[3|5]", help="The new number; five survive two failures.")
+]
+NoWait = Annotated[
+    bool, typer.Option("--no-wait", help="Return at once; `raftoral groups` shows the progress.")
+]
+
+
+def replicas(
+    count: Count = None, no_wait: NoWait = False, node: Url = DEFAULT_URL, as_json: AsJson = False
+) -> None:
+    """Show or change how many copies each group has, and how many failures the cluster survives.
+
+    The groups change a few at a time while runs continue. The command waits for that, as far as the nodes that
+    are up can do it. If you interrupt it, the change continues.
+    """
+    with client(node) as http:
+        if count is not None:
+            http.set_replicas(count)
+        view, shown = http.status(), 0
+        while count is not None and not no_wait and (left := _resizing(view)):
+            if left != shown:
+                shown = left
+                print(f"groups that have yet to change: {left}", file=sys.stderr, flush=True)
+            time.sleep(0.5)
+            view = http.status()
+    from raftoral.cli import render
+
+    if as_json:
+        render.json({"replicas": view.replicas, "survives": view.survives})
+        return
+    render.facts(_redundancy(view))
+    for each in view.warnings:
+        if each.code in ("few_replicas", "node_silent", "no_majority"):
+            render.line(f"{each.severity}: {each.text}. {each.hint}", sys.stderr)
+
+
+def _resizing(view: ClusterView) -> int:
+    """Return how many groups have too many voters, or too few although a node that is up could vote there."""
+    up = {each.id for each in view.nodes if each.alive and not each.leaving}
+    voting = {*view.groups[0].meant} | {node for each in view.groups for node in each.meant}
+    return sum(
+        len(each.members) > view.replicas
+        or (len(each.members) < view.replicas and bool(up & voting - {*each.members}))
+        for each in view.groups
+        if each.id
+    )
+
+
+def _redundancy(view: ClusterView) -> list[tuple[str, str]]:
+    if view.survives is None:
+        return []
+    words = {-1: "nothing: a group has no majority", 0: "no failure", 1: "1 failure"}
+    survives = words.get(view.survives, f"{view.survives} failures")
+    return [("replicas", str(view.replicas)), ("survives", survives)]
 
 
 Finish = Annotated[

@@ -56,6 +56,7 @@ _COMMANDS: Final = {
     "status": ("cluster.status", "Show the groups, their leaders and members, and the nodes."),
     "doctor": ("cluster.doctor", "Explain what is wrong with the cluster, and what helps."),
     "groups": ("cluster.groups", "Show which nodes have which groups, and why."),
+    "replicas": ("cluster.replicas", "Show or change how many copies each group has: 3 or 5."),
     "demo": ("debugging.demo", "Kill an owner among three processes, and verify everything."),
     "version": ("cluster.version", "Show the version."),
     "repl": ("debugging.repl", "Debug a workflow or a run: step forwards and back."),

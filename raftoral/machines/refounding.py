@@ -51,11 +51,12 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
         raise CorruptionError("this state of group 0 belongs to no cluster")
     machine = management.Management()
     now = machine.clock(txn)
+    form = FormCluster(cluster, formed[1], NEWEST, management.replicas(txn))
     for key, value in [pair for pair in txn.scan(b"") if not pair[0].startswith(_KEPT)]:
         if key.startswith(_NODES):
             txn.put(_GONE + key[len(_NODES) :], value)
         txn.delete(key)
-    machine.apply(index, now, FormCluster(cluster, formed[1], NEWEST).encode(), txn)
+    machine.apply(index, now, form.encode(), txn)
     (kind, node), _ = machine.apply(index, now, AddNode(cluster, name, "", "").encode(), txn)
     assert kind == "ok", node
     return NodeId(node)

@@ -194,6 +194,7 @@ class BlockingCalls(ABC):
     remove_node = blocking(Calls.remove_node)
     queues = blocking(Calls.queues)
     set_queue = blocking(Calls.set_queue)
+    set_replicas = blocking(Calls.set_replicas)
     finish_upgrade = blocking(Calls.finish_upgrade)
     create_token = blocking(Calls.create_token)
     add_token = blocking(Calls.add_token)

@@ -743,6 +743,13 @@ class ClusterCalls(Performing):
         """
         await self._perform(ops.cluster.RemoveNode(node, grace))
 
+    async def set_replicas(self, replicas: int) -> None:
+        """Keep 3 or 5 replicas of each group: five survive two failures, if there are five nodes with data folders.
+
+        Returns at once. The groups change a few at a time, and ``survives`` of `status` shows the effect.
+        """
+        await self._perform(ops.cluster.SetReplicas(replicas))
+
     async def queues(self) -> list[QueueView]:
         """Return the queues of the cluster, by name, with how many calls run and wait in each."""
         return await self._perform(ops.cluster.Queues())

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput, NodeStopped, WorkflowFailed
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.commands import SetReplicas
 from raftoral.machines.listing import Filter
 from raftoral.registry.canary import Share
 from raftoral.replay.effects import Queue, as_span
@@ -216,6 +218,11 @@ async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
     await e.services.removal.ask(op.node, None if op.grace is None else as_span(op.grace))
 
 
+async def _set_replicas(e: Engine, op: cluster.SetReplicas) -> None:
+    await e.services.routing.propose(MANAGEMENT, SetReplicas(op.replicas).encode())
+    await e.services.routing.barrier(MANAGEMENT)  # The next status of this node shows it.
+
+
 def _limit(seconds: float) -> float | None:
     return None if seconds == math.inf else seconds
 
@@ -286,6 +293,7 @@ def _table(e: Engine) -> dict[type, Any]:
         cluster.Status.handled_by(lambda op: e.view()),
         cluster.Nodes.handled_by(lambda op: e.nodes()),
         cluster.RemoveNode.handled_by(partial(_remove_node, e)),
+        cluster.SetReplicas.handled_by(partial(_set_replicas, e)),
         cluster.Queues.handled_by(lambda op: s.queues.all()),
         cluster.PutQueue.handled_by(
             lambda op: s.queues.set(Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key), op.request)

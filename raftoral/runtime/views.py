@@ -525,7 +525,9 @@ class ClusterView:
     ``waiting`` says what this node waits for before it can serve requests; empty if it can. ``plan``
     says which place moves next between nodes, and why. ``warnings`` begin with the worst. ``format`` is what
     nodes write now (`raftoral.formats`); ``upgrade`` says what is left to do to get to a newer one, if some node
-    reads one.
+    reads one. ``replicas`` is how many voters each execution group is to have. ``survives`` is how many more
+    nodes may fail now, whichever they are, without stopping a group: -1 if one has no majority, None from a node
+    of an earlier release.
     """
 
     cluster: Public[str]
@@ -540,6 +542,8 @@ class ClusterView:
     plan: Public[str] = ""
     format: Public[int] = 1
     upgrade: Public[str] = ""
+    replicas: Public[int] = 3
+    survives: Public[int | None] = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -94,7 +94,7 @@ def plausible(node):
         "at": TIMES, "catch_up": [None, "1h", timedelta(0)], "revision": [None], "what": [source], "path": ["é.rwf"],
         "definition": [text], "definitions": [[text], (text,), []], "instead_of": [text.meaning_hash],
         "signature": [b"", b"\x01"], "checked_against": [(), [text.meaning_hash]], "checks": [(), ["fits"]],
-        "state": ["active"], "grace": [None, "1m", timedelta(0)], "percent": [100, 50], "max_failed": [None, None, 5, 0.25], "min_runs": [None, None, 3],
+        "replicas": [3], "state": ["active"], "grace": [None, "1m", timedelta(0)], "percent": [100, 50], "max_failed": [None, None, 5, 0.25], "min_runs": [None, None, 3],
         "node": [1, 9, "none"], "scopes": ["all", ["read", "act"]],
         "expires": ["1h", timedelta(days=1)], "digest": ["ab" * 32], "serial": ["0a"], "note": ["", "é"],
         "reason": ["", "é\n"], "by": ["", "ann"], "count.by": [(), ("status",), ("workflow,version",), ("step",)],

@@ -24,6 +24,12 @@ def _scopes(value: object) -> list[str]:
     return checked_scopes(check(value))
 
 
+def _replicas(value: object) -> int:
+    if (found := arguments.NUMBER.check(value)) not in (3, 5):
+        raise arguments.expected("3, which survives one failure, or 5, which survives two", value)
+    return int(found)
+
+
 def _matching(pattern: str, what: str) -> Kind:
     def check(value: object) -> str:
         found = arguments.text(value)
@@ -64,6 +70,12 @@ class RemoveNode(Operation[None], route="POST /v1/nodes/{node}/remove", scope="a
 
     node: Annotated[int | str, Kind(_node)]
     grace: Duration | None = None
+
+
+class SetReplicas(Operation[None], route="PUT /v1/replicas", scope="admin"):
+    """Keep 3 or 5 replicas of each group. The groups change a few at a time; the status shows the progress."""
+
+    replicas: Annotated[int, Kind(_replicas, int)]
 
 
 class Queues(
