@@ -175,14 +175,17 @@ class Loader:
             known = f"there are: {', '.join(sorted(queries))}" if queries else "it has none"
             raise UnknownQuery(f"{definition} has no query {query!r:.60}; {known}")
         try:
-            values = rules.values if definition.kind == "python" else EARLIER_VALUES
-            shown = {path: result_as(value) for path, value in cells.items()}
-            return values.data(queries[query](shown))
+            answer = queries[query]({path: result_as(value) for path, value in cells.items()})
         except (Exception, SystemExit) as error:
             kind, message, _ = failure_of(error)
             raise QueryFailed(f"query {query} of {definition} failed: {kind!s}").quoting(
                 str(message)
             ) from error
+        try:
+            return (rules.values if definition.kind == "python" else EARLIER_VALUES).data(answer)
+        except Exception as error:  # A serializer of the application may raise anything.
+            what = f"the answer of query {query} of {definition} cannot be stored"
+            raise QueryFailed(what).quoting(str(error)) from None
 
     def checked_input(self, definition: Definition, given: object, rules: Rules = CURRENT) -> Value:
         """Return a run's input as it is stored: a map from parameter to value.
