@@ -247,7 +247,8 @@ class Network:
         for frame in frames:
             if near.links.get(peer) is not link:
                 break
-            near.heard[peer] = link.back.near, near.loop.time()
+            if frame.kind not in (Kind.REQUEST, Kind.REPLY):  # Calls never reach the host.
+                near.heard[peer] = link.back.near, near.loop.time()
             self.on_arrival(peer, near.local.node, frame)
             try:
                 near.take(link, frame)

@@ -21,6 +21,7 @@ from tests.sim.stack.moving import MovingCluster
 from tests.sim.stack.process import StackProcess
 
 if TYPE_CHECKING:
+    from raftoral.groups.group import Group
     from raftoral.runtime.engine import Engine
     from tests.sim.cluster import Options
     from tests.sim.node import SimNode
@@ -47,6 +48,11 @@ def export(seconds: int) -> Flow[None]:
 
 class RoutineProcess(StackProcess):
     """A process whose node may be removed."""
+
+    def _watch(self, group: Group) -> None:
+        super()._watch(group)
+        # Else a leader serves a paused node from memory, and sends no snapshot.
+        group.raw._core.log._kept_bytes_max = 0
 
     def _failed(self, error: BaseException) -> None:
         if isinstance(error, NodeRemoved):
