@@ -78,7 +78,7 @@ sim: $(STAMP)    ## one simulated cluster: make sim SEED=7 TRACE=steps.ndjson; N
 mutants: $(STAMP) ## planted bugs: does the simulator catch each?
 	@$(BIN)/python -m tests.sim --mutants
 
-soak: $(STAMP)   ## simulated clusters for MINUTES=20; LAYER=workflows or groups: whole nodes
+soak: $(STAMP)   ## simulated clusters for MINUTES=20; LAYER=routine, workflows or groups: whole nodes
 	@$(BIN)/python -m tests.sim --minutes $(MINUTES) $(if $(LAYER),--layer $(LAYER))
 
 mistakes: $(STAMP) ## how many typical mistakes get the report of a good teacher
