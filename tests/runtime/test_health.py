@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftoral.ids import Millis
-from raftoral.runtime.monitoring.health import Seen, Told, warnings_of
+from raftoral.runtime.monitoring.health import Seen, Told, survives, warnings_of
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from raftoral.storage.room import GIB
 
@@ -139,3 +139,24 @@ def test_a_log_has_each_warning_once_when_it_begins_and_once_when_it_is_over() -
     assert told.look([]) == ([], [disk("8 GB left")])
     assert told.look([disk("9 GB left")]) == ([], [])
     assert told.look([disk("9 GB left")]) == ([disk("9 GB left")], [])
+
+
+FIVE = [*THREE, node(4), node(5)]
+ALL = group(0, 1, 2, 3, 4, 5)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "other", "failures"),
+    [
+        (FIVE, group(1, 1, 2, 3, 4, 5), 2),
+        (FIVE, group(1, 1, 2, 3), 1),
+        (FIVE, group(1, 1, 2, 3, 4, learners=[5], meant=[1, 2, 3, 4, 5]), 1),
+        (FIVE, replace(group(1, 1, 2, 3, 4, 5), member=False, term=0), 0),
+        ([*FIVE[:4], node(5, alive=False, stopped=True)], group(1, 1, 2, 3, 4, 5), 1),
+        ([*THREE, node(4, alive=False), node(5, alive=False)], group(1, 1, 2, 3), 0),
+        ([*THREE, node(4, alive=False), node(5, alive=False)], group(1, 3, 4, 5), -1),
+    ],
+)
+def test_the_weakest_group_says_how_many_failures_are_survived(nodes, other, failures) -> None:
+    """Only voters that are up count, also in group 0."""
+    assert survives(Seen(nodes, [ALL, other], NOW)) == failures

@@ -39,6 +39,7 @@ class Seen(NamedTuple):
     upgrade: str = ""
     key_reports: Mapping[NodeId, keys.Report] = MappingProxyType({})
     active_keys: Sequence[bytes] = ()
+    replicas: int = 3
 
 
 def warnings_of(seen: Seen) -> list[WarningView]:
@@ -110,6 +111,31 @@ def _spares(seen: Seen) -> Iterator[WarningView]:
             else "Each group needs three nodes with a data folder. If there are three, `raftoral groups "
             "--why` shows what still moves",
         )
+
+
+def _replicas(seen: Seen) -> Iterator[WarningView]:
+    """More replicas than the nodes can hold; `_spares` covers the usual three."""
+    held = min((len(each.meant) for each in seen.groups if not each.id), default=seen.replicas)
+    if seen.replicas > 3 and held < seen.replicas:
+        yield WarningView(
+            "few_replicas",
+            "warning",
+            f"the cluster is to keep {seen.replicas} replicas, and has voting nodes for only {held}",
+            f"Let {seen.replicas - held} more join with data folders, or run `raftoral replicas 3`",
+        )
+
+
+def survives(seen: Seen) -> int:
+    """Return how many more nodes may fail now without stopping any group; -1 if one has stopped.
+
+    Only voters count. A group that no member has reported on may have fewer than it is meant to, so it counts as 0.
+    """
+    spares = [
+        _spare(seen, each) if each.member or each.term else min(0, _spare(seen, each))
+        for each in seen.groups
+        if each.members
+    ]
+    return max(-1, min(spares, default=-1))
 
 
 def _spare(seen: Seen, group: GroupView) -> int:
@@ -285,6 +311,7 @@ _RULES: Final = (
     _majorities,
     _silent_nodes,
     _spares,
+    _replicas,
     _disks,
     _clocks,
     _certificates,

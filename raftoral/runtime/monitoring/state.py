@@ -20,7 +20,7 @@ from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.cluster.conditions import Condition
 from raftoral.runtime.cluster.members import HEARD_WITHIN_S
 from raftoral.runtime.monitoring.handovers import awaited
-from raftoral.runtime.monitoring.health import Seen, warnings_of
+from raftoral.runtime.monitoring.health import Seen, survives, warnings_of
 from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView
 
 if TYPE_CHECKING:
@@ -227,9 +227,13 @@ def _plan(engine: Observed, reader: Reader) -> str:
     stay = management.staying(reader)
     host, me = engine.host, engine.node
     heard = [each for each in stay if each == me or host.heard(each) < HEARD_WITHIN_S]
-    plan = planner.next_move(reader, heard)
+    plan = planner.next_move(reader, heard, {me, *engine.transport.connected()})
     if (move := plan.move) is None:
         return plan.why
+    if not move.out:
+        return f"group {move.group} grows by node {move.into}: {plan.why}"
+    if not move.into:
+        return f"group {move.group} drops node {move.out}: {plan.why}"
     return f"group {move.group} moves from node {move.out} to node {move.into}: {plan.why}"
 
 
@@ -243,6 +247,7 @@ def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _
         engine.wall(),
         waiting_for(engine),
         upgrade,
+        replicas=management.replicas(topology),
         key_reports=reports,
         active_keys=keys.active(topology),
     )
@@ -284,7 +289,18 @@ async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
 
 
 def _warnings(engine: Observed, seen: Seen) -> list[WarningView]:
-    return [*warnings_of(seen), *_here_only(engine)]
+    return [*warnings_of(seen), *_here_only(engine), *_unused_setting(engine, seen.replicas)]
+
+
+def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
+    """Return a note if this node's ``replicas`` differs from the cluster's, which a restart must not change."""
+    if (given := engine.config.replicas) in (None, replicas):
+        return []
+    text = f"this node has the setting replicas = {given}, and the cluster keeps {replicas}"
+    hint = (
+        f"The setting counts only for a new cluster; `raftoral replicas {given}` changes this one"
+    )
+    return [WarningView("replicas_differ", "note", text, hint, node=engine.node)]
 
 
 async def cluster_view(engine: Observed) -> ClusterView:
@@ -315,4 +331,6 @@ async def cluster_view(engine: Observed) -> ClusterView:
         plan="\n".join([_plan(engine, reader), *delays]),
         format=management.cluster_format(reader),
         upgrade=seen.upgrade,
+        replicas=seen.replicas,
+        survives=survives(seen),
     )
