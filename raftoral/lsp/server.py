@@ -7,6 +7,7 @@ not parse, names come from the last that did.
 from __future__ import annotations
 
 import difflib
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote, urlparse
@@ -14,6 +15,7 @@ from urllib.parse import unquote, urlparse
 from lsprotocol import types as lsp
 from pygls.exceptions import JsonRpcInvalidParams
 from pygls.lsp.server import LanguageServer
+from pygls.uris import to_fs_path
 
 from raftoral.lang.assist import Document
 from raftoral.lang.calling import signatures
@@ -27,10 +29,13 @@ from raftoral.lang.symbols import outline
 from raftoral.registry.files import beside
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.source import Span
+
+_LINE: Final = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
+"""A line with its end, as the protocol counts them."""
 
 _KINDS: Final = {
     "keyword": lsp.CompletionItemKind.Keyword,
@@ -55,19 +60,24 @@ _SYMBOLS: Final = {
 
 
 class _Open:
-    """A text that an editor has open: as it is, and as it last parsed."""
+    """A text that an editor has open: as it is, and as it last parsed.
 
-    def __init__(self, path: Path, text: str) -> None:
+    ``units`` returns the length of a string in the encoding in which the editor counts columns.
+    """
+
+    def __init__(self, path: Path, text: str, units: Callable[[str], int]) -> None:
+        self.units = units
+        self.raw = text
         self.now = Document(str(path), text, beside(path))
         self.known = self.now
 
     def change(self, path: Path, text: str) -> None:
         """Take a new text."""
+        self.raw = text
         self.now = Document(str(path), text, beside(path))
         if self.now.index is not None:
             self.known = self.now
 
-    # The protocol counts columns in UTF-16; the language counts characters.
     def offset(self, position: lsp.Position) -> int:
         """Return the offset of a position, at most the end of its line."""
         source = self.now.source
@@ -77,7 +87,7 @@ class _Open:
         for column, character in enumerate(text):
             if units <= 0:
                 return source.starts[line] + column
-            units -= 2 if ord(character) > 0xFFFF else 1
+            units -= self.units(character)
         return source.starts[line] + len(text)
 
     def position(self, offset: int) -> lsp.Position:
@@ -85,7 +95,7 @@ class _Open:
         source = self.now.source
         line, column = source.place(min(offset, len(source.text)))
         before = source.line(line)[: column - 1]
-        return lsp.Position(line - 1, len(before.encode("utf-16-le")) // 2)
+        return lsp.Position(line - 1, self.units(before))
 
     def range(self, span: Span) -> lsp.Range:
         """Return the range of a piece of the text."""
@@ -99,9 +109,9 @@ class _Open:
         for one in painted(text, self.now.index) if self.now.readable else ():
             between = text[at : one.start]
             lines = between.count("\n")
-            column = (0 if lines else column) + _units(between[between.rfind("\n") + 1 :])
+            column = (0 if lines else column) + self.units(between[between.rfind("\n") + 1 :])
             bits = sum(1 << MARKS.index(mark) for mark in one.marks)
-            word = _units(text[one.start : one.end])
+            word = self.units(text[one.start : one.end])
             found += [lines, column if lines else column - last, word, KINDS.index(one.kind), bits]
             last, at = column, one.end
             column += word
@@ -112,20 +122,16 @@ class _Open:
         return [lsp.TextEdit(self.range(edit.span), edit.text) for edit in fix.edits]
 
 
-def _units(text: str) -> int:
-    """Return the length of a text in UTF-16."""
-    return len(text) + sum(one > "\uffff" for one in text)
-
-
 def _path(uri: str) -> Path:
-    return Path(unquote(urlparse(uri).path))
+    return Path(to_fs_path(uri) or unquote(urlparse(uri).path))
 
 
 class Server(LanguageServer):
     """The server, with the texts that are open."""
 
     def __init__(self, version: str) -> None:
-        super().__init__("raftoral", version)
+        # pygls applies incremental changes with `str.splitlines`, which also ends a line at U+2028.
+        super().__init__("raftoral", version, lsp.TextDocumentSyncKind.Full)
         self.open: dict[str, _Open] = {}
 
     def take(self, uri: str) -> None:
@@ -134,7 +140,8 @@ class Server(LanguageServer):
         if uri in self.open:
             self.open[uri].change(_path(uri), document.source)
         else:
-            self.open[uri] = _Open(_path(uri), document.source)
+            units = document.position_codec.client_num_units
+            self.open[uri] = _Open(_path(uri), document.source, units)
         text = self.open[uri]
         found = [_reported(one, text, uri) for one in text.now.read.diagnostics.all()]
         self.text_document_publish_diagnostics(
@@ -343,11 +350,15 @@ def _formatted(text: _Open) -> list[lsp.TextEdit]:
     new = format_source(modernized(text.now.source), Diagnostics())
     if new is None or any(one.code == "RWF0001" for one in text.now.read.diagnostics.all()):
         return []
-    before, after = text.now.source.text.splitlines(True), new.splitlines(True)
+    before, after = _LINE.findall(text.raw), _LINE.findall(new)
+
+    def start_of(line: int) -> lsp.Position:
+        if line == len(before) and before and not before[-1].endswith(("\r", "\n")):
+            return lsp.Position(line - 1, text.units(before[-1]))
+        return lsp.Position(line, 0)
+
     return [
-        lsp.TextEdit(
-            lsp.Range(lsp.Position(start, 0), lsp.Position(end, 0)), "".join(after[to:until])
-        )
+        lsp.TextEdit(lsp.Range(start_of(start), start_of(end)), "".join(after[to:until]))
         for _, start, end, to, until in _changes(before, after)
     ]
 

@@ -11,8 +11,11 @@ import json
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from urllib.parse import urlparse
+from urllib.request import url2pathname
 
 from raftoral.errors import RaftoralError, UsageError
+from raftoral.lang.source import Source
 from raftoral_repl import words
 from raftoral_repl.breakpoints import Breakpoint
 from raftoral_repl.commands import execute
@@ -75,6 +78,8 @@ class _Adapter:
         self._references: list[Reference] = []
         self._sets: dict[str, list[int]] = {}
         """The numbers of the breakpoints that each kind of request has set; it replaces all of them."""
+        self._editor: Json = {}
+        """What the editor has announced in `initialize`."""
 
     def answer(self, request: Json) -> list[Json]:
         """Return the response to a request, and the events that follow it."""
@@ -104,7 +109,17 @@ class _Adapter:
         self._events.append({"type": "event", "event": name, "body": body})
 
     # -------------------------------------------------------------- the session
-    def on_initialize(self, _: Json) -> Json:
+    def _first(self, what: str) -> int:
+        """Return the number that the editor gives the first of the ``lines`` or ``columns``."""
+        return int(self._editor.get(f"{what}StartAt1") is not False)
+
+    def _path(self, given: str) -> str:
+        """Return the path of a file that the editor names."""
+        is_uri = self._editor.get("pathFormat") == "uri" and given.startswith("file:")
+        return url2pathname(urlparse(given).path) if is_uri else given
+
+    def on_initialize(self, given: Json) -> Json:
+        self._editor = given
         able = (
             "StepBack", "ConfigurationDoneRequest", "ConditionalBreakpoints", "FunctionBreakpoints", "DataBreakpoints",
             "EvaluateForHovers",
@@ -121,7 +136,7 @@ class _Adapter:
         session.sources = Sources(
             Cluster(given.get("node") or session.sources.cluster.url), given.get("app")
         )
-        session.open(given["history"], given.get("on"))
+        session.open(self._path(given["history"]), given.get("on") and self._path(given["on"]))
         self._event("initialized")
 
     on_attach = on_launch
@@ -147,11 +162,14 @@ class _Adapter:
         return {"breakpoints": answers}
 
     def on_setbreakpoints(self, given: Json) -> Json:
-        file = given["source"].get("path") or given["source"]["name"]
-        wanted = given.get("breakpoints", ())
+        file = self._path(given["source"].get("path") or given["source"]["name"])
+        wanted, shift = given.get("breakpoints", ()), 1 - self._first("lines")
         return self._replace(
             file,
-            [Breakpoint("break", f"{file}:{b['line']}", b.get("condition") or "") for b in wanted],
+            [
+                Breakpoint("break", f"{file}:{b['line'] + shift}", b.get("condition") or "")
+                for b in wanted
+            ],
         )
 
     def on_setfunctionbreakpoints(self, given: Json) -> Json:
@@ -216,8 +234,8 @@ class _Adapter:
                 {
                     "id": at,
                     "name": stop.frame.name,
-                    "line": stop.line,
-                    "column": 1,
+                    "line": stop.line - 1 + self._first("lines"),
+                    "column": self._first("columns"),
                     "source": source,
                 }
             )
@@ -226,10 +244,11 @@ class _Adapter:
     def _source(self, file: str) -> Json:
         """Name the file on the disk only if it has the text that runs here."""
         path = Path(file)
-        if path.is_file() and path.read_text(
-            errors="replace"
-        ).splitlines() == self._session.trace.code.lines(file):
-            return {"name": path.name, "path": str(path.resolve())}
+        running = Source(file, "\n".join(self._session.trace.code.lines(file))).clean().text
+        if path.is_file() and Source.from_bytes(file, path.read_bytes()).clean().text == running:
+            path = path.resolve()
+            as_uri = self._editor.get("pathFormat") == "uri"
+            return {"name": path.name, "path": path.as_uri() if as_uri else str(path)}
         return {"name": path.name, "sourceReference": 1}
 
     def on_source(self, _: Json) -> Json:

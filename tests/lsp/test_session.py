@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from typing import TYPE_CHECKING, Any
@@ -463,3 +464,45 @@ def test_hints_show_the_types_that_are_not_written(editor: Editor) -> None:
     assert [(one["position"], one["label"]) for one in hints] == [
         (at(TYPED, "decision", 8), ": Decision")
     ]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-32"])
+def test_edits_fit_the_text_of_the_editor_in_its_encoding(tmp_path, encoding):
+    """Columns count as announced, lines end only at CR and LF, and formatting gives what `fmt` does."""
+    codec = encoding if encoding == "utf-8" else f"{encoding}-le"
+    width = len("a".encode(codec))
+
+    def applied(text, edits):
+        lines = [*re.findall(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+", text), ""]
+
+        def offset(position):
+            line = lines[position["line"]].encode(codec)[: position["character"] * width]
+            return len("".join(lines[: position["line"]]) + line.decode(codec))
+
+        for edit in sorted(edits, key=lambda each: -offset(each["range"]["start"])):
+            start, end = offset(edit["range"]["start"]), offset(edit["range"]["end"])
+            text = text[:start] + edit["newText"] + text[end:]
+        return text
+
+    good = (
+        '# a\u2028b\nworkflow hi version 1 (who: string) -> string {\n  return "für 🙂 {who}"\n}\n'
+    )
+    editor = Editor(tmp_path)
+    offered = {"general": {"positionEncodings": [encoding]}}
+    found = editor.answer("initialize", {"processId": None, "capabilities": offered})["result"]
+    assert found["capabilities"]["positionEncoding"] == encoding
+    assert found["capabilities"]["textDocumentSync"]["change"] == 1
+    for text in (
+        good.replace("\n", "  \r\n"),
+        good.replace("  ret", "ret").rstrip(),
+        good + "\n\n",
+    ):
+        editor.show(text)
+        options = {"tabSize": 2, "insertSpaces": True}
+        assert applied(text, editor.ask("textDocument/formatting", options=options)) == good
+    editor.show(good)
+    column = len('  return "für 🙂 {'.encode(codec)) // width
+    at_use = {"line": 2, "character": column}
+    edits = editor.ask("textDocument/rename", position=at_use, newName="person")["changes"][URI]
+    assert applied(good, edits) == good.replace("who", "person")
+    assert editor.close() == 0

@@ -11,6 +11,10 @@ from typing import Any
 
 import pytest
 
+from raftoral_repl.dap import _Adapter
+from raftoral_repl.opening import Cluster, Sources
+from raftoral_repl.session import Session
+
 pytestmark = pytest.mark.processes
 
 
@@ -73,3 +77,24 @@ def test_an_editor_sets_breakpoints_steps_back_and_reads_variables() -> None:
         finally:
             process.kill()
             channel.wait()
+
+
+def test_lines_and_paths_are_as_the_editor_has_announced():
+    """From 0, and as URIs, in both directions."""
+    adapter = _Adapter(Session(Sources(Cluster("http://127.0.0.1:1"), None)))
+
+    def ask(command, **arguments):
+        response = adapter.answer({"command": command, "arguments": arguments})[0]
+        assert response["success"], response
+        return response["body"]
+
+    uri = Path("checkout.rwf").resolve().as_uri()
+    ask("initialize", linesStartAt1=False, columnsStartAt1=False, pathFormat="uri")
+    ask("launch", history=uri)
+    wanted = [{"line": 23, "condition": "score > 0.5"}]
+    assert ask("setBreakpoints", source={"path": uri}, breakpoints=wanted)["breakpoints"][0][
+        "verified"
+    ]
+    ask("reverseContinue", threadId=3)
+    top = ask("stackTrace", threadId=3)["stackFrames"][0]
+    assert (top["line"], top["column"], top["source"]["path"]) == (23, 0, uri)
