@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftoral.api.embedded import Node
 from raftoral.cli import CUT_OFF, GRACE_S
@@ -17,6 +18,10 @@ from raftoral.transport.descriptors import raise_limit
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
+
+PYTHON_THRESHOLDS: Final = (700, 2_000)
+YOUNG_OBJECTS: Final = 10_000
+"""After how many new objects the collector runs: by the defaults of Python's releases, and in a node's process."""
 
 
 def run_until_signal(app: str | None, options: dict[str, Any], *, shared: bool = False) -> None:
@@ -81,12 +86,25 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
     node = Node(registry, **options)
     node.shared = shared
     async with node:
+        _collect_less()
         print(await announcement(node), flush=True)
         # Until a signal cancels this, the disk fails under the node, or it leaves the cluster.
         failure = await node.failed()
         if not isinstance(failure, NodeRemoved):
             raise failure
         print(f"raftoral: {failure}", flush=True)
+
+
+def _collect_less() -> None:
+    """Tune the cycle collector of this process, which is the node's own, unless the application has.
+
+    Modules live as long as the process, and steps leave no cycles. With Python's threshold, each batch of
+    steps in flight is scanned several times.
+    """
+    young, *older = gc.get_threshold()
+    if young in PYTHON_THRESHOLDS:
+        gc.freeze()
+        gc.set_threshold(YOUNG_OBJECTS, *older)
 
 
 async def announcement(node: Node) -> str:

@@ -152,7 +152,7 @@ def untyped(value: Any, mode: int = 0) -> Any:
     kind = type(value)
     if kind is list:
         return _each(untyped, value, mode)
-    if kind is dict:
+    if kind is dict or (kind is TaggedMap and not value.tag and value.extra is None):
         return _values(untyped, value, mode)
     if not isinstance(value, Tagged):
         return value
@@ -493,6 +493,8 @@ def _one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mod
 
 # ------------------------------------------------------------------ containers
 def _each(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[Any]:
+    if reader is untyped and type(values) is list and _ATOMS.issuperset(map(type, values)):
+        return [*values]
     items: list[Any] = []
     try:
         for value in values:
@@ -503,6 +505,8 @@ def _each(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[Any]:
 
 
 def _values(reader: Reader, value: abc.Mapping[str, Any], mode: int) -> dict[Any, Any]:
+    if reader is untyped and _ATOMS.issuperset(map(type, value.values())):
+        return dict(value)
     items, key = {}, ""
     try:
         for key, item in value.items():
@@ -592,8 +596,13 @@ def _mapping(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
                 raise
             return raw.key(key, key_kind)
 
+    takes_texts = outer is dict and (key_kind is str or key_kind is Any)
+
     def read(value: Any, mode: int) -> Any:
-        if type(value) is dict and key_kind is str and outer is dict:
+        own = type(value)
+        if takes_texts and (
+            own is dict or (own is TaggedMap and not value.tag and value.extra is None)
+        ):
             return _values(reader, value, mode)
         sort = outer_tag(value)[:1]
         if not isinstance(value, dict) or sort not in ("", BUILTIN, FOREIGN):

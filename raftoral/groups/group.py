@@ -355,6 +355,17 @@ class Group:
         self.store.compact(Index(target))
         self._bytes_since_compaction = 0
 
+    @property
+    def can_sleep(self) -> bool:
+        """Whether time changes nothing: this node is the only member, leads, and has nothing under way."""
+        raw = self.raw
+        return (
+            raw.is_alone
+            and self._reign_announced
+            and not (self.queue or self.waiters or self.reads.is_waiting)
+            and self.store.applied == self.store.last_index()
+        )
+
     def expire(self, now: float) -> None:
         """Fail proposals whose time is up."""
         self.waiters.expire(now)

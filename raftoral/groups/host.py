@@ -152,7 +152,14 @@ class Host:
             config.snapshot_bytes_per_s,
             first_transfer=int.from_bytes(self._nonce[:6], "big"),
         )
-        self._reigning: set[GroupId] = set()
+        self.reigning: set[GroupId] = set()
+        """The groups of which `on_leadership` has said True; for reading only."""
+        self.rounds = 0
+        """How many rounds had work: while it stays, no group changes."""
+        self._awake: dict[GroupId, Group] = {}
+        """The groups that get ticks: all but those that `Group.can_sleep`."""
+        self._stirred: dict[GroupId, Group] = {}
+        """The groups that a drain has looked at since the last beat: they wake with the next one."""
         self._due: dict[GroupId, Group] = {}
         """The groups that may have something to do: a drain looks at no others."""
         self._scheduled = False
@@ -221,16 +228,17 @@ class Host:
             peer_clocks=self.peer_clocks,
             reads=Reads(self._nonce),
         )
-        self.groups[gid] = group
+        self.groups[gid] = self._awake[gid] = group
         self.schedule()
         return group
 
     def remove_group(self, gid: GroupId, *, forget: bool = False) -> None:
         """Drive a group no more; with ``forget``, remove what is stored of it but its vote."""
         group = self.groups.pop(gid)
-        self._due.pop(gid, None)
+        for groups in (self._due, self._awake, self._stirred):
+            groups.pop(gid, None)
         self._snapshots.group_removed(group)
-        self._reigning.discard(gid)
+        self.reigning.discard(gid)
         group.fail_all(NotLeader(group.leader or None), unknown_after_removal())
         if forget:
             self._store.drop(gid, keep_vote=True)
@@ -325,20 +333,23 @@ class Host:
 
     def _tick(self) -> None:
         self._ticks += 1
-        for group in self.groups.values():
+        for group in self._awake.values():
             group.raw.tick()
             if not group.raw.leader:
                 self._due[group.gid] = group  # It may stand for election.
         if self._ticks % self.config.heartbeat_ticks:
             return
-        self._due.update(self.groups)
+        # Groups fall asleep and wake only here, so all of them keep sending their heartbeats together.
+        active, self._stirred = self._awake | self._stirred, {}
+        self._awake = {gid: group for gid, group in active.items() if not group.can_sleep}
+        self._due.update(self._awake)
         self._beat()
         now = self._clock.monotonic()
         self._forwarded.expire(now)
         for gid in self._forwarded.groups():
             if silent := self.missing(gid):
                 self._forwarded.fail_group(gid, _no_majority(gid, silent))
-        for group in self.groups.values():
+        for group in active.values():
             group.expire(now)
             if group.waiters and (silent := self.missing(group.gid)):
                 group.waiters.fail_all(_no_majority(group.gid, silent))
@@ -364,7 +375,7 @@ class Host:
     def _beat(self) -> None:
         """Tell the peers our time, follow theirs, and hang up on the silent."""
         beat = frame_of(Kind.BEAT, self._clock.wall())
-        self._near = {node for group in self.groups.values() for node in group.fellow_voters}
+        self._near = {node for group in self._awake.values() for node in group.fellow_voters}
         to_all = self._ticks % self.config.far_beat_ticks < self.config.heartbeat_ticks
         for node in self._transport.connected():
             if self.peer_clocks.seconds_since(node) * 1_000 > self.config.silence_max_ms:
@@ -372,7 +383,7 @@ class Host:
             elif to_all or node in self._near:
                 self._transport.send(node, beat)
         self.router.beats = True
-        for gid in self._reigning:
+        for gid in self.reigning if to_all else self.reigning.intersection(self._awake):
             # What its time was until now does not depend on what the median is from now on.
             self.groups[gid].clock.now()
         self.peer_clocks.look()
@@ -453,6 +464,7 @@ class Host:
         """
         work = []
         due, self._due = self._due, {}
+        self._stirred.update(due)
         for gid, group in due.items():
             if group.queue:
                 self._admit(group)
@@ -474,8 +486,10 @@ class Host:
 
     def _round(self, work: list[tuple[Group, Ready]]) -> None:
         """Go once through the fixed order."""
-        must_sync = any(ready.must_sync for _, ready in work)
+        self.rounds += 1
+        must_sync = False
         for group, ready in work:
+            must_sync |= ready.must_sync
             if ready.messages:
                 self._post(group, ready.messages)
         if must_sync:
@@ -546,15 +560,15 @@ class Host:
         gid = group.gid
         if ready.snapshot is not None:
             self.on_snapshot(gid, ready.snapshot.meta.index)
-        changed = group.reigns != (gid in self._reigning)
+        changed = group.reigns != (gid in self.reigning)
         if changed and not group.reigns:
-            self._reigning.discard(gid)
+            self.reigning.discard(gid)
             self.on_leadership(gid, False)  # the callback's only meaning
         events = group.resolve()
         if ready.committed:
             self.on_applied(gid, ready.committed[-1].index, events)
         if changed and group.reigns:
-            self._reigning.add(gid)
+            self.reigning.add(gid)
             self.on_leadership(gid, True)
 
     # -------------------------------------------------------------- proposals

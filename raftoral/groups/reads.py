@@ -31,6 +31,11 @@ class Reads:
         self._sent: dict[bytes, list[asyncio.Future[None]]] = {}
         self._indexed: list[tuple[Index, list[asyncio.Future[None]]]] = []
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any read has no answer yet."""
+        return bool(self.asked or self._sent or self._indexed)
+
     def ask(self, answer: asyncio.Future[None]) -> None:
         """Let ``answer`` be set once everything committed by now is applied."""
         self.asked.append(answer)

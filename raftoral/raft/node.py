@@ -180,6 +180,12 @@ class RawNode:
         return self._core.id in self._core.progress
 
     @property
+    def is_alone(self) -> bool:
+        """Whether it leads a group that has no other member, so that ticks have no effect."""
+        core = self._core
+        return core.role is Role.LEADER and len(core.progress) == 1 and core.id in core.progress
+
+    @property
     def may_lead(self) -> bool:
         """Whether this member stands for election; False keeps it from ever doing so."""
         return self._core.may_lead

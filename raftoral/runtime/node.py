@@ -23,6 +23,7 @@ from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig
 from raftoral.runtime.engine import Engine
+from raftoral.runtime.execution.crossing import Bridge
 from raftoral.runtime.execution.threads import loop_in_thread, run_apart
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls
@@ -229,7 +230,9 @@ class Node(Calls):
 
     async def _enter(self) -> None:
         """Take this node's place in the cluster; `_close` has to follow, also if this fails."""
-        self._loop, self._thread = loop_in_thread("raftoral-node")
+        loop, self._thread = loop_in_thread("raftoral-node")
+        self._bridge = Bridge(loop)
+        self._loop = loop
         http = await self._serve()
         self._engine = await self._call(self._made(asyncio.get_running_loop(), http))
         self._start = run_apart(self._engine.start(), self._loop)
@@ -285,6 +288,7 @@ class Node(Calls):
         loop.call_soon_threadsafe(loop.stop)
         # Here and not in a thread of a pool: there is none any more when the interpreter ends.
         thread.join()
+        self._bridge.flush()
         loop.close()
 
     def _interceptors(self) -> Sequence[Interceptor]:
@@ -391,7 +395,7 @@ class Node(Calls):
         if self._loop is None:
             work.close()
             raise NodeStopped("this node is not running")
-        return await asyncio.wrap_future(run_apart(work, self._loop))
+        return await self._bridge.call(work)
 
 
 class Local(Calls):

@@ -59,11 +59,11 @@ class GroupPort:
 
     def connected(self) -> bool:
         """Return whether the group's leader was heard within an election timeout, and can write."""
-        leader = self._host.groups[self._group].leader
+        leader = self._host.groups[self._group].raw.leader
         if not leader or self._is_full():
             return False
-        limit = self._engine.config.election_timeout_s
-        return leader == self._engine.node or self._host.heard(leader) <= limit
+        host = self._host
+        return leader == host.node or host.heard(leader) <= self._engine.config.election_timeout_s
 
     def _is_full(self) -> bool:
         """Return whether the group writes nothing until its disks have room again."""

@@ -118,9 +118,10 @@ class Services:
         self.subscriptions.applied(group, events)
         self._tending.applied(group, events)
         self.reporting.applied(group, events)
-        if any(isinstance(event, execution.OutboxGrew) for event in events):
+        kinds = {*map(type, events)}
+        if execution.OutboxGrew in kinds:
             self._outboxes.grew(group)
-        if any(isinstance(event, execution.ScheduleChanged) for event in events):
+        if execution.ScheduleChanged in kinds:
             self._firing.changed(group)
 
     def leads(self, group: GroupId, leads: bool) -> None:

@@ -157,8 +157,12 @@ class Subscriptions:
 
     def applied(self, group: GroupId, events: Iterable[execution.Event]) -> None:
         """Notify all that wait for what a group's machine has just applied."""
-        if self._waiting or self._wanted:
-            self.changed([Topic(group, *side) for event in events for side in _sides(event)])
+        waiting, wanted = self._waiting, self._wanted
+        for event in events if waiting or wanted else ():
+            run_id, sides = _sides(event)
+            for side in sides:
+                if (key := (group, run_id, side)) in waiting or key in wanted:
+                    self.changed([Topic(*key)])
 
     def unsure(self, group: GroupId) -> None:
         """Wake all that wait for runs of a group: its changes did not come one by one."""
@@ -236,20 +240,18 @@ def _seen(opening: asyncio.Task[None]) -> None:
         opening.exception()
 
 
-def _sides(event: execution.Event) -> Iterator[tuple[RunId, str]]:
-    """Yield which sides of which run an event of the machine changes."""
+def _sides(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
+    """Return which sides of which run an event of the machine changes."""
     match event:
-        case execution.Settled(run, _, settled):
-            yield run.id, STEPS
-            if run.status != runs.RUNNING or any(is_kind(data, Resumed) for data in settled[-1:]):
-                yield run.id, STANDING
+        case execution.Settled():
+            run, settled = event.run, event.events
+            stands = run.status != runs.RUNNING or (settled and is_kind(settled[-1], Resumed))
+            return run.id, (STEPS, STANDING) if stands else (STEPS,)
         case execution.RunCreated(run) | execution.Regenerated(run):
-            yield run.id, STEPS
-            yield run.id, STANDING
+            return run.id, (STEPS, STANDING)
         case execution.OwnerChanged(run) | execution.Parked(run):
-            yield run.id, STANDING
+            return run.id, (STANDING,)
         case execution.Forgotten(run_id):
-            yield run_id, STEPS
-            yield run_id, STANDING
+            return run_id, (STEPS, STANDING)
         case _:
-            pass
+            return RunId(""), ()

@@ -58,6 +58,7 @@ class Conditions:
         self._look = look
         self._told: dict[NodeId, Condition] = {}
         self._tasks: set[asyncio.Task[object]] = set()
+        self._has_looked = False
         self._makes_way = False
         self._hand_overs = 0
         self._end: StorageFailed | None = None
@@ -111,7 +112,12 @@ class Conditions:
 
     def check_room(self, group: GroupId) -> None:
         """Raise `DiskFull` if a group takes no new work now."""
-        self._look_here()  # A small disk may be full before the next tick.
+        if not self._has_looked:
+            # A small disk may be full before the next tick. The requests of one turn share a look,
+            # since none of them is written before the next turn.
+            self._look_here()
+            self._has_looked = True
+            asyncio.get_running_loop().call_soon(setattr, self, "_has_looked", False)
         if group in self.short:
             full = [
                 f"node {node} ({in_words(self._room(node).free)} left)"

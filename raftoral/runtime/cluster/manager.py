@@ -106,16 +106,23 @@ class Manager:
         self._ticks = 0
         self._signs: object = None
         """What was to be seen at the last look; None if a member is to come or to go."""
+        self._quiet_at: object = None
+        """How much had happened by the last look, on a node that is alone: only retention is due by time there."""
 
     def tick(self) -> None:
         """Compare what is with what should be, and start the next steps, if that can bring any."""
         self._ticks += 1
         zero = self._host.groups[MANAGEMENT].raw.conf
         self._liveness.observe(zero.members(), zero.voters)
+        changes = (self._host.rounds, self.incarnation, self.stops, self._steps.ended)
+        is_quiet = changes == self._quiet_at and self._signs is not None
+        if is_quiet and self._ticks % FORGET_EVERY_TICKS:
+            return
         signs = self._see()
         if signs != self._signs or self._ticks % LOOK_EVERY_TICKS == 0:
             self._look()
             self._signs = signs if self._members.at_rest else None
+            self._quiet_at = changes if zero.members() == {self._node} else None
 
     def republish(self) -> None:
         """Have the groups offer this node their parked runs again, and forget which code it lacked."""

@@ -112,11 +112,13 @@ class _Outbox:
         last = outbox.last(routing.state(group))
         self._untold = dict.fromkeys(routing.groups(), last) if last else {}
         """Up to which message a receiver got some, and did not learn yet that it got all."""
+        self._has_grown = asyncio.Event()
         self._telling = asyncio.get_running_loop().create_task(self._tell())
 
     def grew(self) -> None:
         """Give each message that is new here to its lane."""
         for number, message in outbox.messages(self.routing.state(self.group), self._seen + 1):
+            self._has_grown.set()
             try:
                 self.put(number, message)
             except Unavailable:
@@ -130,6 +132,7 @@ class _Outbox:
             self._lanes[to] = _Lane(self, to)
         self._lanes[to].put(number)
         self._untold[to] = max(number, self._untold.get(to, 0))
+        self._has_grown.set()
 
     def low(self) -> int:
         """Return the number below which everything was handled."""
@@ -151,7 +154,10 @@ class _Outbox:
         And look for messages whose group was not known when they came.
         """
         while True:
+            if not self._untold:
+                await self._has_grown.wait()
             await asyncio.sleep(SETTLED_S)
+            self._has_grown.clear()
             self.grew()
             low = self.low() if self._untold else 0
             for to, last in sorted(self._untold.items()):

@@ -6,14 +6,18 @@ the rest of a short step, so what goes one way at about the same time shares a w
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftoral.errors import NodeStopped
 
 if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
+
+T = TypeVar("T")
 
 
 class Crossing:
@@ -29,6 +33,7 @@ class Crossing:
         self._will_wake = False
         self._context = Context()
         """Not that of the sender: the node and the next attempt must not inherit the run or the span of an attempt."""
+        self._flushing = Context()
 
     def send(self, thing: Any) -> bool:
         """Hand ``thing`` over; False if the loop is closed."""
@@ -37,15 +42,16 @@ class Crossing:
             self._wake()
         return not self.loop.is_closed()
 
-    def send_after_turn(self, thing: Any, node: asyncio.AbstractEventLoop) -> bool:
-        """Like `send`, from the loop of the ``node``: the receiver is woken once that has done its turn."""
+    def send_after_turn(self, thing: Any, sender: asyncio.AbstractEventLoop) -> bool:
+        """Like `send`, always from the one loop ``sender``: the receiver is woken after that loop's turn."""
         self._things.append(thing)
         if not self._will_wake:
             self._will_wake = True
-            node.call_soon(self._after_turn)
+            sender.call_soon(self.flush, context=self._flushing)
         return not self.loop.is_closed()
 
-    def _after_turn(self) -> None:
+    def flush(self) -> None:
+        """Wake the receiver for what `send_after_turn` has left."""
         self._will_wake = False
         if self._things and not self._woken:
             self._wake()
@@ -61,3 +67,80 @@ class Crossing:
         take = self._things.popleft
         if things := [take() for _ in range(len(self._things))]:
             self._receive(things)
+
+
+class Bridge:
+    """Runs coroutines on the node's loop for callers on other loops, without their context variables."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._ways: dict[asyncio.AbstractEventLoop, tuple[Crossing, Crossing]] = {}
+        """For each loop that has called, the way to the node and back."""
+
+    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Return the result of ``work``; cancelling this cancels it."""
+        caller = asyncio.get_running_loop()
+        there, back = self._ways.get(caller) or self._open(caller)
+        call = _Call(work, caller.create_future(), back)
+        if not there.send_after_turn(call, caller):
+            work.close()
+            raise NodeStopped("this node is not running")
+        try:
+            return await call.response  # type: ignore[no-any-return]
+        except asyncio.CancelledError:
+            there.send(call)
+            raise
+        finally:
+            del call  # The traceback of its error holds this frame.
+
+    def flush(self) -> None:
+        """Deliver the responses of the last turn, once the node's loop has stopped."""
+        for _, back in [*self._ways.values()]:
+            back.flush()
+
+    def _open(self, caller: asyncio.AbstractEventLoop) -> tuple[Crossing, Crossing]:
+        for loop in [*self._ways]:
+            if loop.is_closed():
+                self._ways.pop(loop, None)
+        ways = self._ways[caller] = Crossing(self.loop, self._start), Crossing(caller, _respond)
+        return ways
+
+    def _start(self, calls: Sequence[_Call]) -> None:
+        """Start each call; one that comes a second time is cancelled."""
+        for call in calls:
+            if call.task is None:
+                call.task = self.loop.create_task(call.work, context=Context())
+                call.task.add_done_callback(call.ended)
+            else:
+                # Behind its first step, so that its `finally` blocks run.
+                self.loop.call_soon(call.task.cancel)
+
+
+class _Call:
+    __slots__ = ("back", "response", "task", "work")
+
+    def __init__(
+        self, work: Coroutine[Any, Any, Any], response: asyncio.Future[Any], back: Crossing
+    ) -> None:
+        self.work = work
+        self.response = response
+        self.back = back
+        self.task: asyncio.Task[Any] | None = None
+
+    def ended(self, task: asyncio.Task[Any]) -> None:
+        error = None if task.cancelled() else task.exception()
+        self.back.send_after_turn((self.response, task, error), task.get_loop())
+
+
+def _respond(
+    ended: Sequence[tuple[asyncio.Future[Any], asyncio.Task[Any], BaseException | None]],
+) -> None:
+    for response, task, error in ended:
+        if response.done():
+            continue
+        if task.cancelled():
+            response.cancel()
+        elif error is not None:
+            response.set_exception(error)
+        else:
+            response.set_result(task.result())

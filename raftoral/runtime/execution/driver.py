@@ -21,6 +21,7 @@ from raftoral.machines.commands import HandOver, Many, Migrate, Park, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
 from raftoral.owner.core import (
     EVENT_FRAME_BYTES,
+    NOTHING,
     RETRY_MS,
     SETTLE_BYTES_MAX,
     UNAWARE_MS,
@@ -148,6 +149,8 @@ class Driver:
     def act(self, live: Live) -> None:
         """Do what the owner of a run has to do next, if this node is the owner."""
         ready = self._ready(live)
+        if ready is NOTHING:
+            return
         for path, part, refusal in ready.parts:
             if (attempt := live.attempts.get(path)) is not None:
                 attempt.context.memory.refusal = live.core.no_room()
@@ -387,6 +390,8 @@ class Driver:
     # -------------------------------------------------------------- proposing
     def flush(self) -> None:
         """Propose the settlements of all runs acted for, in as few entries as fit."""
+        if not self._settlements:
+            return
         settlements, self._settlements = self._settlements, []
         batch: list[tuple[Live, Settle, int]] = []
         commands: list[bytes] = []

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.errors import RaftoralError
@@ -48,13 +49,14 @@ class Comparing:
     def tick(self) -> None:
         """Begin the next comparison that is due; one at a time."""
         loop = asyncio.get_running_loop()
-        for group, member in self._host.groups.items():
-            if not member.reigns:
-                self._due.pop(group, None)
-            elif loop.time() >= self._due.setdefault(group, loop.time() + FIRST_S) and (
-                self._busy is None or self._busy.done()
-            ):
-                self._due[group] = loop.time() + EVERY_S
+        now, led = loop.time(), self._host.reigning
+        if self._due.keys() != led:
+            self._due = {group: self._due.get(group, now + FIRST_S) for group in sorted(led)}
+        if min(self._due.values(), default=math.inf) > now:
+            return
+        for group, due in self._due.items():
+            if now >= due and (self._busy is None or self._busy.done()):
+                self._due[group] = now + EVERY_S
                 self._busy = loop.create_task(self._compare_quietly(group))
 
     def close(self) -> None:

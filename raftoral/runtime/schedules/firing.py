@@ -101,18 +101,20 @@ class _Clockwork:
                 async with asyncio.timeout(pause_s):
                     await self._changed.wait()
 
-    async def _fire(self) -> float:
-        """Propose what is due; return how long there is nothing more to do, in seconds."""
+    async def _fire(self) -> float | None:
+        """Propose what is due; return for how many seconds there is nothing to do. None: until a change."""
         if commands := self._due():
             self._routing.check_room(self._group)
             result = await self._routing.propose(self._group, Many(commands).encode())
             taken = all(each[0] == "ok" for each in result[1])
             return 0.0 if taken else PAUSE_S
         now = self._now(self._group)
+        pause = None
         for due, _ in schedules.by_due(self._routing.state(self._group)):
             if due > now:
                 return min(LOOK_S, (due - now) / 1_000)
-        return LOOK_S
+            pause = LOOK_S
+        return pause
 
     def _due(self) -> list[bytes]:
         """Return the commands for times that have come, at most 256."""
