@@ -52,7 +52,6 @@ NEEDS: Final = {
     "start.rules": 3,
     "settle.rules": 3,
     "event:run.rules": 3,
-    "form.replicas": 3,
     "replicas": 3,
     "promoted": 3,
     "legacy": 3,
@@ -78,8 +77,9 @@ NEEDS: Final = {
     "backfill.tracked": 3,
     "reportend": 3,
     "scheduledlive": 3,
-    # These two begin a format, so they are only written where every node can read it.
+    # These begin a format, so they are only written where every node can read it.
     "form.format": OLDEST,
+    "form.replicas": OLDEST,
     "format": OLDEST,
 }
 """What is newer than the first format."""
