@@ -60,7 +60,7 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         intercept = not (request.is_worker and INTERCEPTED in request.headers)
         response = await op.respond(partial(node._perform, intercept=intercept))  # noqa: SLF001
         outcome, subject = "ok", op.subject(response)
-        if getattr(op, "timeout", 0):
+        if getattr(op, "timeout", 0) or getattr(op, "result_ms", 0):
             await request.caller()  # It may have waited for long.
         return response if spec.response is str else caller.sees(response)
     except RaftoralError as error:
@@ -87,6 +87,9 @@ def _admitted(op: Call, caller: access.Caller, wait_s: float) -> Call:
             changes[field.name] = caller.person or value
         elif field.name == "timeout":
             changes[field.name] = min(value, wait_s)
+        elif field.name == "result_ms" and value:
+            caller.require("read")
+            changes[field.name] = min(value, int(wait_s * 1000))
     return op.replace(**changes)
 
 

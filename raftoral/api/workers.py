@@ -95,13 +95,14 @@ class Holder:
 
     def __init__(self, path: Path, registry: Registry) -> None:
         """``path`` is that of its socket, ``registry`` that of this process."""
+        from raftoral.client.aio import AiohttpWire
         from raftoral.client.connection import Connection
         from raftoral.client.transport import HttpTransport
-        from raftoral.client.wire import AsyncWire, address_of
+        from raftoral.client.wire import address_of
 
         self.url = f"{UNIX}{path}"
         at = [address_of(self.url)]
-        self._http = Connection(at, AsyncWire(at), ANSWER_S, patience=0.0)
+        self._http = Connection(at, AiohttpWire(), ANSWER_S, patience=0.0)
         self._remote = HttpTransport(
             self._http, {INTERCEPTED: "1"} if registry.interceptors else {}
         )

@@ -1,1 +1,1 @@
-"""Talks to a node over HTTP from another process; the only httpx."""
+"""Talks to a node over HTTP from another process; the only httpx and aiohttp."""

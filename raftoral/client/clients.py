@@ -5,17 +5,28 @@ The methods are those of `raftoral.runtime.facade`; this only says where they ar
 
 from __future__ import annotations
 
+import math
 import os
-from typing import TYPE_CHECKING, Any, TypeVar
+import time
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.client.connection import Connection
 from raftoral.client.transport import HttpTransport
-from raftoral.client.wire import DEFAULT_URL, AsyncWire, BlockingWire, address_of, each, finished
+from raftoral.client.wire import (
+    DEFAULT_URL,
+    BlockingWire,
+    TransportWire,
+    address_of,
+    each,
+    finished,
+)
 from raftoral.convert import from_plain
 from raftoral.errors import UsageError
 from raftoral.runtime.blocking import BlockingCalls, with_arguments
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.operations import responses, runs
+from raftoral.runtime.operations.arguments import seconds
+from raftoral.runtime.runs import result_in, result_kind
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator, Sequence
@@ -31,6 +42,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+FIRST_WAIT_S: Final = 5.0
+"""How long the request that starts a run waits for its result. Its audit line is written at its end."""
+
 
 class _Remote(Calls):
     """The methods of a node, sent by HTTP."""
@@ -41,6 +55,17 @@ class _Remote(Calls):
     @property
     def _transport(self) -> HttpTransport:
         return HttpTransport(self.http)
+
+    async def _result(self, op: runs.Start, timeout: float | None) -> Any:
+        """One request starts the run and waits for it. A long run, or a node of release 0.3, needs more."""
+        began, op = time.monotonic(), op.with_ids(self._unique)
+        wait_ms = math.ceil(1000 * min(seconds(timeout), FIRST_WAIT_S))
+        view = await self._transport.response(op.replace(result_ms=wait_ms), wait_ms / 1000)
+        # Any other state may be that of an outdated copy, if the node has not waited.
+        if view.status != "completed" or view.reason:
+            left = None if timeout is None else timeout - (time.monotonic() - began)
+            view = await self.wait(view.id, left, or_parked=True)
+        return result_in(view, result_kind(op.code), timeout)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         raise UsageError(
@@ -75,10 +100,11 @@ class AsyncClient(_Remote):
         tls: str | Path | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
+        from raftoral.client.aio import AiohttpWire  # Late: commands do without it.
+
         nodes = _secured(_addresses(url), tls)
-        super().__init__(
-            Connection(nodes, AsyncWire(nodes, transport), timeout, patience, _token(token))
-        )
+        wire = AiohttpWire() if transport is None else TransportWire(transport)
+        super().__init__(Connection(nodes, wire, timeout, patience, _token(token)))
 
     @property
     def url(self) -> str:

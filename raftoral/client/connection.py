@@ -10,11 +10,12 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64decode
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
-
-import httpx
+from urllib.parse import urlencode
 
 from raftoral.client.failures import error_of
+from raftoral.client.wire import Request, WireError
 from raftoral.codec import (
     MEDIA_TYPE,
     NO_TAGS,
@@ -37,7 +38,7 @@ from raftoral.errors import (
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
-    from raftoral.client.wire import Address, Wire
+    from raftoral.client.wire import Address, Response, Wire
 
 _PAUSE_SECONDS: Final = 0.2
 _SILENCE_SECONDS: Final = 45.0
@@ -100,18 +101,18 @@ class Connection:
         ``extra_s`` is how much longer than others it may take; without ``exact`` the response is plain JSON.
         """
         data = None if body is None else pack_message(body, _BODY_BYTES_MAX)
-        limits = httpx.Timeout(self._timeout + extra_s)
+        silence = self._timeout + extra_s
         tries, is_plain = _Tries(self.patience), False
         while True:
             node = self._nodes[self._at]
             try:
                 response = await self._exchange(
-                    node, method, path, query, data, limits, headers, exact=exact
+                    node, method, path, query, data, silence, headers, exact=exact
                 )
                 try:
                     return await self._answer_of(node, response)
                 finally:
-                    await self._wire.end(response)
+                    await response.end()
             except Unavailable as error:
                 await self._go_on(node, error, tries)
             except InvalidInput as error:
@@ -127,56 +128,49 @@ class Connection:
         path: str,
         query: dict[str, Any] | None,
         body: bytes | None,
-        limits: httpx.Timeout,
+        silence: float,
         more: Mapping[str, str] | None = None,
         *,
         exact: bool = True,
-    ) -> httpx.Response:
+    ) -> Response:
         headers = ({"accept": MEDIA_TYPE, TAGS_HEADER: "1"} if exact else {}) | dict(more or {})
         if body is not None:
             headers["content-type"] = MEDIA_TYPE
         if self._token and node.path is None:
             headers["authorization"] = f"Bearer {self._token}"
-        request = httpx.Request(
-            method,
-            node.base + path,
-            params=query or None,
-            headers=headers,
-            content=body,
-            extensions={"timeout": limits.as_dict()},
-        )
+        target = f"{path}?{urlencode(query)}" if query else path
+        request = Request(method, target, headers, body, self._timeout, silence)
         try:
             response = await self._wire.send(node, request)
-        except httpx.TransportError as error:
+        except WireError as error:
+            if error.kind == "broken" and silence > self._timeout:
+                self._has_answered = True  # A node was there, and stopped during a long poll.
             raise _problem(node, error) from None
-        if response.status_code not in _GATEWAY_STATUSES:
+        if response.status not in _GATEWAY_STATUSES:
             self._has_answered = True
         return response
 
-    async def _answer_of(self, node: Address, response: httpx.Response) -> dict[str, Any]:
+    async def _answer_of(self, node: Address, response: Response) -> dict[str, Any]:
         try:
-            data = await self._wire.read(response)
-            exact = response.headers.get("content-type") == MEDIA_TYPE
+            data = await response.read()
+            exact = response.media_type == MEDIA_TYPE
             # A node writes decimals as strings, so a number with a point is a float.
             answer = unpack_message(data) if exact else json.loads(data)
-        except httpx.TransportError as error:
+        except WireError as error:
             raise _problem(node, error) from None
         except (ValueError, RecursionError, CorruptionError):
             answer = None
         if isinstance(answer, dict):
-            if response.is_success:
+            if _is_success(response):
                 return cast("dict[str, Any]", answer)
             failure = answer.get("error")
             # Some gateways have an `error` object too, with a numeric code or none.
             if isinstance(failure, dict) and isinstance(failure.get("code"), str):
                 raised = error_of(failure)
-                if (
-                    type(raised) is not RaftoralError
-                    or response.status_code not in _GATEWAY_STATUSES
-                ):
+                if type(raised) is not RaftoralError or response.status not in _GATEWAY_STATUSES:
                     self._has_answered = True
                     raise raised
-        raise _foreign(node, response.status_code)
+        raise _foreign(node, response.status)
 
     async def _go_on(self, node: Address, error: Unavailable, tries: _Tries) -> None:
         """Turn to the next node, after a pause if none is there; raise ``error`` if that cannot help.
@@ -206,7 +200,6 @@ class Connection:
         """
         resume: dict[str, str] = {}
         tries = _Tries(self.patience)
-        limits = httpx.Timeout(self._timeout, read=_SILENCE_SECONDS)
         while True:
             node, begun, response = self._nodes[self._at], time.monotonic(), None
             failure = Unavailable(
@@ -214,11 +207,11 @@ class Connection:
             )
             try:
                 response = await self._exchange(
-                    node, "GET", path, query, None, limits, resume, exact=exact
+                    node, "GET", path, query, None, _SILENCE_SECONDS, resume, exact=exact
                 )
-                if not response.is_success:
+                if not _is_success(response):
                     await self._answer_of(node, response)
-                async for event in _parsed(_lines(self._wire.parts(response))):
+                async for event in _parsed(_lines(response.parts())):
                     if event.name == "end":
                         return
                     if event.name == "error":
@@ -226,13 +219,13 @@ class Connection:
                     if event.id:
                         resume = {"last-event-id": event.id}
                     yield event.body
-            except httpx.TransportError:
+            except WireError:
                 pass
             except Unavailable as error:
                 failure = error
             finally:
                 if response is not None:
-                    await self._wire.end(response)
+                    await response.end()
             if time.monotonic() - begun > _SERVED_SECONDS:
                 tries = _Tries(self.patience)
             await self._go_on(node, failure, tries)
@@ -242,20 +235,19 @@ class Connection:
         from raftoral.storage.backup import END_BYTES, is_end
 
         node, tail = self._nodes[self._at], b""
-        limits = httpx.Timeout(self._timeout, read=_SILENCE_SECONDS)
-        response = await self._exchange(node, "POST", path, None, pack({}), limits)
+        response = await self._exchange(node, "POST", path, None, pack({}), _SILENCE_SECONDS)
         try:
-            if not response.is_success:
+            if not _is_success(response):
                 await self._answer_of(node, response)
-            async for part in self._wire.parts(response):
+            async for part in response.parts():
                 tail = (tail + part[-END_BYTES:])[-END_BYTES:]
                 yield part
             if not is_end(tail):  # A proxy that uses HTTP/1.0 upstream cannot see a cut itself.
                 raise Unavailable(f"the node at {node.url} broke off before the end of the backup")
-        except httpx.TransportError as error:
+        except WireError as error:
             raise _problem(node, error) from None
         finally:
-            await self._wire.end(response)
+            await response.end()
 
 
 class NotThere(Unavailable):
@@ -281,8 +273,12 @@ class _Tries:
         return self._end
 
 
+def _is_success(response: Response) -> bool:
+    return response.status // 100 == 2
+
+
 def _is_tls(error: BaseException | None) -> bool:
-    """Return whether an error of httpx was caused by the TLS handshake."""
+    """Return whether an error was caused by the TLS handshake."""
     from ssl import SSLError
 
     while error is not None and not isinstance(error, SSLError):
@@ -290,18 +286,18 @@ def _is_tls(error: BaseException | None) -> bool:
     return error is not None
 
 
-def _problem(node: Address, error: httpx.TransportError) -> Unavailable:
-    match error:
-        case httpx.ConnectError() if _is_tls(error):
+def _problem(node: Address, error: WireError) -> Unavailable:
+    match error.kind:
+        case "connect" if _is_tls(error):
             return NotThere(
                 f"TLS to {node.url} fails: {error}. RAFTORAL_CLIENT_TLS names the folder with ca.crt"
             )
-        case httpx.ConnectError():
+        case "connect":
             return NotThere(
                 f"no node answers at {node.url}. Start one with `raftoral dev`, or name another "
                 "with --node URL or RAFTORAL_NODE"
             )
-        case httpx.TimeoutException():
+        case "timeout":
             return NotThere(
                 f"the node at {node.url} did not answer in time; `raftoral status` shows "
                 "whether a majority of the cluster is there"
@@ -312,12 +308,12 @@ def _problem(node: Address, error: httpx.TransportError) -> Unavailable:
 
 def _foreign(node: Address, status: int) -> RaftoralError:
     """Return the error for a response that no node wrote: it comes from a proxy or another server."""
-    said = f"HTTP {status} {httpx.codes.get_reason_phrase(status)}".rstrip()
+    said = " ".join([f"HTTP {status}", *(each.phrase for each in HTTPStatus if each == status)])
     if status in _GATEWAY_STATUSES:
         return NotThere(f"the proxy at {node.url} cannot reach a node ({said})")
-    if status == httpx.codes.TOO_MANY_REQUESTS:
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
         return Unavailable(f"the proxy at {node.url} limits the request rate ({said})")
-    if status in (httpx.codes.REQUEST_ENTITY_TOO_LARGE, httpx.codes.REQUEST_URI_TOO_LONG):
+    if status in (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.REQUEST_URI_TOO_LONG):
         return LimitExceeded(
             f"the request is too large for the proxy at {node.url} ({said}); raise its limit"
         )

@@ -34,15 +34,16 @@ class HttpTransport:
         if (sent := await op.repeatable(self.call)) is None:
             return cast("R", None)
         if not (timeout := getattr(op, "timeout", 0)):
-            return op.result_of(await self._response(sent, SLOW_SECONDS * op.slow))
+            return op.result_of(await self.response(sent, SLOW_SECONDS * op.slow))
         deadline = time.monotonic() + timeout
         while True:
             wait = min(max(deadline - time.monotonic(), 0.001), POLL_SECONDS)
-            response = await self._response(sent.replace(timeout=wait), wait)
+            response = await self.response(sent.replace(timeout=wait), wait)
             if op.is_final(response) or time.monotonic() >= deadline:
                 return op.result_of(response)
 
-    async def _response(self, op: Call, extra_s: float) -> Any:
+    async def response(self, op: Call, extra_s: float) -> Any:
+        """Send one request, which may take ``extra_s`` longer than others, and return its response."""
         body = await self.body_of(op, extra_s)
         return body["text"] if op.spec.response is str else from_plain(body, op.spec.response)
 

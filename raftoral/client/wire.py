@@ -1,13 +1,14 @@
-"""How a client sends requests: on an event loop, or in the thread of a caller that blocks.
+"""How a client sends requests: on an event loop (`raftoral.client.aio`), or in the thread of a caller that blocks.
 
-Owns the open connections, which are used again. Both kinds have the same methods, so that all above is
+Owns the open connections, which are used again. All kinds have the same methods, so that all above is
 written once: those of `BlockingWire` never wait for a loop (see `finished`).
 """
 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 import httpx
 
@@ -51,23 +52,49 @@ def address_of(url: str) -> Address:
     return Address(shown, shown)
 
 
+class Request(NamedTuple):
+    """``target`` is the encoded path and query. Connecting may take ``timeout`` seconds, each read ``silence``."""
+
+    method: str
+    target: str
+    headers: dict[str, str]
+    body: bytes | None
+    timeout: float
+    silence: float
+
+
+class WireError(Exception):
+    """A request got no whole response. Its cause is the error of the HTTP library."""
+
+    def __init__(self, kind: Literal["connect", "timeout", "broken"], error: Exception) -> None:
+        super().__init__(str(error))
+        self.kind = kind
+
+
+class Response(Protocol):
+    """A response whose head has arrived."""
+
+    status: int
+    media_type: str
+
+    async def read(self) -> bytes:
+        """Return the body."""
+        ...
+
+    def parts(self) -> AsyncIterator[bytes]:
+        """Yield the bytes of the body as they come."""
+        ...
+
+    async def end(self) -> None:
+        """Read no more."""
+        ...
+
+
 class Wire(Protocol):
     """What a `Connection` needs."""
 
-    async def send(self, to: Address, request: httpx.Request) -> httpx.Response:
-        """Return the beginning of an answer."""
-        ...
-
-    async def read(self, response: httpx.Response) -> bytes:
-        """Return the body of an answer."""
-        ...
-
-    def parts(self, response: httpx.Response) -> AsyncIterator[bytes]:
-        """Yield the bytes of an answer as they come."""
-        ...
-
-    async def end(self, response: httpx.Response) -> None:
-        """Read no more of an answer."""
+    async def send(self, to: Address, request: Request) -> Response:
+        """Return the beginning of a response."""
         ...
 
     async def sleep(self, seconds: float) -> None:
@@ -79,62 +106,16 @@ class Wire(Protocol):
         ...
 
 
-def _options(to: Address) -> dict[str, Any]:
-    # No proxies from the environment: a node is near, and often on this machine.
-    # Loading certificates takes 20 ms.
-    verify = to.tls or to.base.startswith("https:")
-    return {"trust_env": False, "verify": verify, "limits": _LIMITS, "uds": to.path}
-
-
-class AsyncWire:
-    """Sends on the event loop of its caller."""
-
-    def __init__(
-        self, nodes: list[Address], transport: httpx.AsyncBaseTransport | None = None
-    ) -> None:
-        # Without the `httpx.AsyncClient` around them, which logs each request for the application.
-        self._http = {to: transport or httpx.AsyncHTTPTransport(**_options(to)) for to in nodes}
-
-    async def send(self, to: Address, request: httpx.Request) -> httpx.Response:
-        return await self._http[to].handle_async_request(request)
-
-    async def read(self, response: httpx.Response) -> bytes:
-        return await response.aread()
-
-    def parts(self, response: httpx.Response) -> AsyncIterator[bytes]:
-        return response.aiter_bytes()
-
-    async def end(self, response: httpx.Response) -> None:
-        await response.aclose()
-
-    async def sleep(self, seconds: float) -> None:
-        import asyncio  # Late, because commands do without it, and it takes time to load.
-
-        await asyncio.sleep(seconds)
-
-    async def close(self) -> None:
-        for http in self._http.values():
-            await http.aclose()
-
-
 class BlockingWire:
     """Sends in the thread of its caller; any thread may call."""
 
     def __init__(self, nodes: list[Address], transport: httpx.BaseTransport | None = None) -> None:
-        self._http = {to: transport or httpx.HTTPTransport(**_options(to)) for to in nodes}
+        # Without the `httpx.Client` around them, which logs each request for the application.
+        self._http = {to: transport or _transport(to) for to in nodes}
 
-    async def send(self, to: Address, request: httpx.Request) -> httpx.Response:
-        return self._http[to].handle_request(request)
-
-    async def read(self, response: httpx.Response) -> bytes:
-        return response.read()
-
-    async def parts(self, response: httpx.Response) -> AsyncIterator[bytes]:
-        for part in response.iter_bytes():
-            yield part
-
-    async def end(self, response: httpx.Response) -> None:
-        response.close()
+    async def send(self, to: Address, request: Request) -> Response:
+        with _translated():
+            return _BlockingResponse(self._http[to].handle_request(_for_httpx(to, request)))
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - there is no loop that would stand still
@@ -142,6 +123,88 @@ class BlockingWire:
     async def close(self) -> None:
         for http in self._http.values():
             http.close()
+
+
+class _BlockingResponse:
+    def __init__(self, response: httpx.Response) -> None:
+        self._response = response
+        self.status = response.status_code
+        self.media_type: str = response.headers.get("content-type", "")
+
+    async def read(self) -> bytes:
+        with _translated():
+            return self._response.read()
+
+    async def parts(self) -> AsyncIterator[bytes]:
+        with _translated():
+            for part in self._response.iter_bytes():
+                yield part
+
+    async def end(self) -> None:
+        self._response.close()
+
+
+class TransportWire:
+    """Sends by an asynchronous transport of httpx that the application has given."""
+
+    def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
+        self._http = transport
+
+    async def send(self, to: Address, request: Request) -> Response:
+        with _translated():
+            return _AsyncResponse(await self._http.handle_async_request(_for_httpx(to, request)))
+
+    async def sleep(self, seconds: float) -> None:
+        import asyncio  # Late, because commands do without it, and it takes time to load.
+
+        await asyncio.sleep(seconds)
+
+    async def close(self) -> None:
+        await self._http.aclose()
+
+
+class _AsyncResponse(_BlockingResponse):
+    async def read(self) -> bytes:
+        with _translated():
+            return await self._response.aread()
+
+    async def parts(self) -> AsyncIterator[bytes]:
+        with _translated():
+            async for part in self._response.aiter_bytes():
+                yield part
+
+    async def end(self) -> None:
+        await self._response.aclose()
+
+
+def _transport(to: Address) -> httpx.HTTPTransport:
+    # No proxies from the environment: a node is near, and often on this machine.
+    # Loading certificates takes 20 ms.
+    verify = to.tls or to.base.startswith("https:")
+    return httpx.HTTPTransport(trust_env=False, verify=verify, limits=_LIMITS, uds=to.path)
+
+
+def _for_httpx(to: Address, request: Request) -> httpx.Request:
+    timeouts = httpx.Timeout(request.timeout, read=request.silence)
+    return httpx.Request(
+        request.method,
+        to.base + request.target,
+        headers=request.headers,
+        content=request.body,
+        extensions={"timeout": timeouts.as_dict()},
+    )
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    try:
+        yield
+    except httpx.ConnectError as error:
+        raise WireError("connect", error) from error
+    except httpx.TimeoutException as error:
+        raise WireError("timeout", error) from error
+    except httpx.TransportError as error:
+        raise WireError("broken", error) from error
 
 
 def finished(work: Coroutine[Any, Any, T]) -> T:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import uuid4
 
-from raftoral.convert import result_as, result_type
+from raftoral.convert import result_as
 from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition, UnknownRun
 from raftoral.registry.interceptors import Interceptor, Sending, incoming, nested
 from raftoral.registry.python import as_input
@@ -24,7 +24,7 @@ from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
 from raftoral.runtime.operations.arguments import arguments_of, checked, instance_of, seconds
 from raftoral.runtime.pages import Cursors, Page, place_of
-from raftoral.runtime.runs import Run
+from raftoral.runtime.runs import Run, result_kind
 from raftoral.security.tokens import digest_of, new_token
 
 if TYPE_CHECKING:
@@ -93,11 +93,13 @@ class RunCalls(Performing):
         """Deploy a workflow that is to be started, where that is done without being asked for."""
 
     async def _started(self, op: ops.runs.Start) -> Run[Any]:
-        if op.code is None:
-            return Run(self, await self._perform(op))
-        await self._bring(op.code)
-        declared = getattr(result_type(op.code.function), "__args__", ())
-        return Run(self, await self._perform(op), declared[-1] if declared else Any)
+        if op.code is not None:
+            await self._bring(op.code)
+        kind = result_kind(op.code)
+        return Run(self, await self._perform(op), kind)
+
+    async def _result(self, op: ops.runs.Start, timeout: float | None) -> Any:
+        return await (await self._started(op)).result(timeout)
 
     async def _warn_of_options(
         self, op: ops.runs.Start, args: Sequence[object], **options: object
@@ -264,7 +266,7 @@ class RunCalls(Performing):
         op = _start(workflow, as_input(args, kwargs), id, version)
         checked("timeout", seconds, timeout)
         await self._warn_of_options(op, args, id=id, version=version, timeout=timeout)
-        return await (await self._started(op)).result(timeout)
+        return await self._result(op, timeout)
 
     # -------------------------------------------------------------- looking
     async def show(self, id: str, *, local: bool = False) -> RunView:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from raftoral.convert import result_as
+from raftoral.convert import result_as, result_type
 from raftoral.errors import RunParked, WorkflowFailed
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from raftoral.replay.effects import Workflow
     from raftoral.runtime.facade import RunCalls
     from raftoral.runtime.views import HistoryView, RunView, Steps
 
@@ -35,20 +36,7 @@ class Run(Generic[R]):
         and `TimeoutError` after ``timeout`` seconds (the run goes on).
         """
         view = await self._node.wait(self.id, timeout, or_parked=True)
-        if view.status == "parked":
-            raise RunParked(f"run {self.id} is parked").quoting(view.reason)
-        if not view.ended:
-            raise TimeoutError(f"run {self.id} has not ended within {timeout} s; it goes on")
-        if view.error is not None:
-            error = view.error
-            raise WorkflowFailed(
-                error.name,
-                error.message,
-                {name: result_as(each) for name, each in error.details.items()},
-                where=error.where,
-                traceback=error.traceback,
-            )
-        result: R = result_as(view.result, self._kind)
+        result: R = result_in(view, self._kind, timeout)
         return result
 
     async def status(self) -> RunView:
@@ -115,3 +103,27 @@ class Run(Generic[R]):
 
     def __repr__(self) -> str:
         return f"<run {self.id}>"
+
+
+def result_kind(workflow: Workflow[Any, Any] | None) -> Any:
+    """Return the type of the result that a Python workflow declares."""
+    declared = getattr(result_type(workflow.function), "__args__", ()) if workflow else ()
+    return declared[-1] if declared else Any
+
+
+def result_in(view: RunView, kind: Any, timeout: float | None) -> Any:
+    """Return the result of a run that was waited for, or raise as `Run.result` does."""
+    if view.status == "parked":
+        raise RunParked(f"run {view.id} is parked").quoting(view.reason)
+    if not view.ended:
+        raise TimeoutError(f"run {view.id} has not ended within {timeout} s; it goes on")
+    if view.error is not None:
+        error = view.error
+        raise WorkflowFailed(
+            error.name,
+            error.message,
+            {name: result_as(each) for name, each in error.details.items()},
+            where=error.where,
+            traceback=error.traceback,
+        )
+    return result_as(view.result, kind)

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import threading
+
 import httpx
 import pytest
 
-from raftoral import Client
-from raftoral.client import connection
+from raftoral import AsyncClient, BlockingNode, Client, Flow, Registry, RunParked, workflow
+from raftoral.client import clients, connection
 from raftoral.client.wire import each
-from raftoral.errors import LimitExceeded, Unavailable, UsageError
+from raftoral.errors import Forbidden, LimitExceeded, Unavailable, UsageError
 from raftoral.storage.backup import BackupWriter, Head
+from tests.api.paths import idle, mirror
+from tests.bench.processes import free_port
 
 LINES = ["data: a\u2028b\u2029c\x85d\x0be\x0cf\x1cü", "", "id: 1", "", ""]
 
@@ -74,3 +80,119 @@ def test_a_backup_that_ends_early_is_an_error():
             pytest.raises(Unavailable, match="before the end of the backup"),
         ):
             b"".join(client.backup())
+
+
+class _Recording(httpx.HTTPTransport):
+    """Notes the requests; as ``old`` it drops the header that release 0.3 does not know."""
+
+    def __init__(self, *, old=False):
+        super().__init__()
+        self.old, self.seen = old, []
+
+    def handle_request(self, request):
+        self.seen.append(request.method)
+        if self.old:
+            request.headers.pop("raftoral-result-ms", None)
+        return super().handle_request(request)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """Return a node with an HTTP API."""
+    with BlockingNode(
+        Registry(workflows=[mirror, idle, buggy]),
+        data=tmp_path_factory.mktemp("wire") / "data",
+        listen=f"127.0.0.1:{free_port()}",
+        http=f"127.0.0.1:{free_port()}",
+        groups=1,
+    ) as node:
+        yield node
+
+
+@workflow("buggy", version=1)
+def buggy() -> Flow[int]:
+    """Is parked."""
+    yield from ()
+    return 1 // 0
+
+
+def test_run_is_one_request(node):
+    """The request that starts it also waits."""
+    wire = _Recording()
+    with Client(node.url, token=node.create_token("all"), transport=wire) as client:
+        assert client.run(mirror, (1, 2.5)) == (1, 2.5)
+    assert wire.seen == ["POST"]
+
+
+@pytest.mark.parametrize("old", [False, True])
+def test_run_ends_in_the_same_ways_on_a_node_that_does_not_wait(node, monkeypatch, old):
+    """With a result, parked, or at its timeout; and after the first request for a long run."""
+    with Client(node.url, token=node.create_token("all"), transport=_Recording(old=old)) as client:
+        assert client.run(mirror, 1) == 1
+        with pytest.raises(RunParked):
+            client.run(buggy)
+        with pytest.raises(TimeoutError, match=r"within 0\.05 s"):
+            client.run(idle, id=f"idle-{old}", timeout=0.05)
+        monkeypatch.setattr(clients, "FIRST_WAIT_S", 0.001)
+        threading.Timer(0.1, node.signal, (f"idle-{old}", "go", 7)).start()
+        assert client.run(idle, id=f"idle-{old}") == 7
+
+
+def test_run_needs_the_scope_to_read(node):
+    """Else it would return a redacted result."""
+    with Client(node.url, token=node.create_token(["act"])) as client, pytest.raises(Forbidden):
+        client.run(mirror, 1)
+
+
+def test_an_async_client_serves_one_loop_after_another_and_need_not_be_closed(node, caplog):
+    """Its connections end with each loop. A name in its URL is not sent, as by the blocking client."""
+    client = AsyncClient(node.url.replace("//", "//me:secret@"), token=node.create_token("all"))
+    assert [asyncio.run(client.run(mirror, each)) for each in (1, 2)] == [1, 2]
+    del client
+    gc.collect()
+    assert "Unclosed" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("response", "message"),
+    [
+        (None, "did not answer in time"),
+        (b"", "broke off"),
+        (b"SSH-2.0\r\n\r\n", "broke off"),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{", "broke off"),
+        (b"HTTP/1.1 302 Found\r\nlocation: /login\r\ncontent-length: 0\r\n\r\n", "HTTP 302"),
+    ],
+)
+def test_an_async_client_names_what_a_server_did_wrong(response, message):
+    """No error of the HTTP library reaches the application."""
+
+    class Server(asyncio.Protocol):
+        def connection_made(self, transport):
+            self.transport = transport
+            transports.append(transport)
+
+        def data_received(self, data):
+            if response is not None:
+                self.transport.write(response)
+                self.transport.close()
+
+    transports = []
+
+    async def main():
+        async with await asyncio.get_running_loop().create_server(Server, "127.0.0.1", 0) as server:
+            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            async with AsyncClient(
+                url, timeout=10 if response is not None else 0.05, patience=0
+            ) as client:
+                with pytest.raises((Unavailable, UsageError), match=message):
+                    await client.schedules()
+            for transport in transports:
+                transport.close()
+
+    asyncio.run(main())
+
+
+def test_an_async_client_takes_a_transport_of_httpx():
+    """For the tests of applications."""
+    transport = httpx.MockTransport(lambda _: httpx.Response(200, json={"schedules": []}))
+    assert asyncio.run(AsyncClient(transport=transport).schedules()) == []

@@ -76,6 +76,8 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
     code_hash: Annotated[str, Wire("raftoral-code", header=True)] = ""
     # The limits that the caller's `Queue` declares, as `Limits` writes them.
     queue_limits: Annotated[str, Wire("raftoral-queue-limits", header=True)] = ""
+    # How long to wait until the run has ended or is parked. A header, since release 0.3 rejects new fields.
+    result_ms: Annotated[int, Wire("raftoral-result-ms", header=True)] = 0
 
     def with_ids(self, unique: Callable[[], str]) -> Self:
         op = super().with_ids(unique)
@@ -86,7 +88,8 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
 
     async def respond(self, perform: Perform) -> RunView:
         show = Show(await perform(self), local=True)
-        return await perform(show.replace(timeout=self.timeout))
+        timeout = self.timeout or self.result_ms / 1000
+        return await perform(show.replace(timeout=timeout, or_parked=not self.timeout))
 
     def subject(self, response: RunView) -> str:
         return response.id

@@ -1,0 +1,130 @@
+"""The wire of `AsyncClient` and of worker processes: aiohttp, at a tenth of the CPU time of httpx on asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+import aiohttp
+import httpx
+from yarl import URL
+
+from raftoral.client.wire import WireError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+    from ssl import SSLContext
+
+    from raftoral.client.wire import Address, Request, Response
+
+KEEP_ALIVE_S: Final = 5.0
+"""How long an idle connection is kept: less than proxies keep theirs."""
+_BUFFERED_BYTES: Final = 16 * 1024
+"""So large a request is written without waiting for the other side."""
+
+
+class AiohttpWire:
+    """Sends on the event loop of its caller."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._sessions: dict[Address, tuple[aiohttp.ClientSession, URL, AsyncGenerator[None]]] = {}
+
+    async def send(self, to: Address, request: Request) -> Response:
+        """Return the beginning of a response."""
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            self._loop, self._sessions = loop, {}  # A session belongs to one loop.
+        if to not in self._sessions:
+            session = _session(to)
+            self._sessions[to] = session, URL(to.base).with_user(None), _closing(session)
+            await anext(self._sessions[to][2])
+        session, base, _ = self._sessions[to]
+        # aiohttp has no timeout for writing.
+        is_large = len(request.body or b"") > _BUFFERED_BYTES
+        with _translated():
+            async with asyncio.timeout(request.timeout + request.silence if is_large else None):
+                response = await session.request(
+                    request.method,
+                    URL(str(base).rstrip("/") + request.target, encoded=True),
+                    headers=request.headers,
+                    data=request.body,
+                    allow_redirects=False,
+                    timeout=aiohttp.ClientTimeout(
+                        connect=request.timeout, sock_read=request.silence
+                    ),
+                )
+        return _Response(response)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait."""
+        await asyncio.sleep(seconds)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        sessions, self._sessions = self._sessions, {}
+        for _, _, closing in sessions.values():
+            await closing.aclose()
+
+
+class _Response:
+    def __init__(self, response: aiohttp.ClientResponse) -> None:
+        self._response = response
+        self.status = response.status
+        self.media_type = response.headers.get("content-type", "")
+
+    async def read(self) -> bytes:
+        with _translated():
+            return await self._response.read()
+
+    async def parts(self) -> AsyncIterator[bytes]:
+        with _translated():
+            async for part in self._response.content.iter_any():
+                yield part
+
+    async def end(self) -> None:
+        self._response.release()
+
+
+def _session(to: Address) -> aiohttp.ClientSession:
+    """Return a session without a limit of connections: any number of runs can be waited for at once."""
+    connector: aiohttp.BaseConnector
+    if to.path is not None:
+        connector = aiohttp.UnixConnector(to.path, limit=0, keepalive_timeout=KEEP_ALIVE_S)
+    else:
+        tls = to.tls or (_public_authorities() if to.base.startswith("https:") else True)
+        connector = aiohttp.TCPConnector(
+            ssl=tls, limit=0, keepalive_timeout=KEEP_ALIVE_S, use_dns_cache=False
+        )
+    return aiohttp.ClientSession(
+        connector=connector,
+        cookie_jar=aiohttp.DummyCookieJar(),
+        skip_auto_headers=("accept-encoding", "user-agent"),
+    )
+
+
+@cache
+def _public_authorities() -> SSLContext:
+    """Return the authorities that the blocking client trusts."""
+    return httpx.create_ssl_context(trust_env=False)
+
+
+async def _closing(session: aiohttp.ClientSession) -> AsyncGenerator[None]:
+    """Close a session at the end. asyncio ends such a generator when it is dropped, or before its loop closes."""
+    try:
+        yield
+    finally:
+        await session.close()
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    try:
+        yield
+    except TimeoutError as error:
+        raise WireError("timeout", error) from error
+    except aiohttp.ClientConnectorError as error:
+        raise WireError("connect", error) from error
+    except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
+        raise WireError("broken", error) from error
