@@ -19,6 +19,7 @@ from raftoral.errors import (
     UnknownDefinition,
     UnknownRun,
 )
+from raftoral.formats import NEWEST
 from raftoral.ids import GroupId, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, execution, management, outbox, runs
@@ -74,6 +75,8 @@ class World:
         self.loss = loss
         self.count = groups
         self.knows_groups = True
+        self.topology = MemoryKeyValue()
+        self.topology.put(management.FORMAT, bytes([NEWEST]))
         self.down: set[int] = set()
         self.logs = {GroupId(n): Group(n, groups) for n in range(1, groups + 1)}
         self.leaders = {group: self._leader(group) for group in self.logs}
