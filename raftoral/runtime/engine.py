@@ -53,6 +53,7 @@ from raftoral.runtime.monitoring.state import (
     node_views,
     serve_groups,
     serve_lag,
+    serve_voters,
     waiting_for,
     warnings_now,
 )
@@ -323,6 +324,7 @@ class Engine:
             self._keys.use(self._codec, config.plain_cells)
         self.services.routing.serve("group.show", partial(serve_groups, self))
         self.services.routing.serve("group.lag", partial(serve_lag, self))
+        self.services.routing.serve("group.voters", partial(serve_voters, self))
         self.services.routing.serve("node.busy", partial(serve_busy, self))
         self.host.on_peer_lost = self.services.peer_lost
         self.host.on_leadership = self._leads

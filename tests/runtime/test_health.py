@@ -159,4 +159,11 @@ ALL = group(0, 1, 2, 3, 4, 5)
 )
 def test_the_weakest_group_says_how_many_failures_are_survived(nodes, other, failures) -> None:
     """Only voters that are up count, also in group 0."""
-    assert survives(Seen(nodes, [ALL, other], NOW)) == failures
+    assert survives(Seen(nodes, [ALL, other], NOW), {}) == failures
+
+
+def test_a_node_that_enters_a_group_counts_the_voters_of_its_leader() -> None:
+    """Its own copy has no voters yet, and the group must not be left out for that."""
+    seen = Seen(FIVE, [ALL, group(1, meant=[1, 2, 3, 4, 5])], NOW)
+    assert survives(seen, {1: [2, 3, 4, 5]}) == 1
+    assert survives(seen, {}) == 0

@@ -6,6 +6,7 @@ Owns the rules and their words: one function for each kind of warning, from the 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -125,17 +126,21 @@ def _replicas(seen: Seen) -> Iterator[WarningView]:
         )
 
 
-def survives(seen: Seen) -> int:
+def survives(seen: Seen, voters: Mapping[int, list[int]]) -> int:
     """Return how many more nodes may fail now without stopping any group; -1 if one has stopped.
 
-    Only voters count. A group that no member has reported on may have fewer than it is meant to, so it counts as 0.
+    ``voters`` are those that the leaders report: a node that is entering a group knows none, or old ones. Without
+    a leader's report the group's view counts, and 0 if that is not a member's.
     """
-    spares = [
-        _spare(seen, each) if each.member or each.term else min(0, _spare(seen, each))
-        for each in seen.groups
-        if each.members
-    ]
-    return max(-1, min(spares, default=-1))
+
+    def spare(group: GroupView) -> int:
+        if group.id in voters:
+            return _spare(seen, replace(group, members=voters[group.id]))
+        if group.term and group.members:
+            return _spare(seen, group)
+        return min(0, _spare(seen, replace(group, members=group.members or group.meant)))
+
+    return max(-1, min(map(spare, seen.groups), default=-1))
 
 
 def _spare(seen: Seen, group: GroupView) -> int:

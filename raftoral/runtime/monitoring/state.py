@@ -88,6 +88,12 @@ async def serve_lag(engine: Observed) -> Value:
     ]
 
 
+async def serve_voters(engine: Observed) -> Value:
+    """Return each group that this node leads, with its voters."""
+    groups = engine.host.groups.items()
+    return [[group, [*each.raw.conf.voters]] for group, each in groups if each.raw.is_leader]
+
+
 def groups_here(engine: Observed) -> Groups:
     """Return all groups as this node sees them; it takes a look at every live run here."""
     owned = sum((each.owners() for each in engine.executors.values()), Counter[NodeId]())
@@ -306,10 +312,11 @@ def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
 async def cluster_view(engine: Observed) -> ClusterView:
     """Return the cluster as a whole."""
     reader = engine.host.groups[MANAGEMENT].state
-    groups, gaps, lags, delays = await asyncio.gather(
+    groups, gaps, lags, voters, delays = await asyncio.gather(
         groups_of_all(engine),
         engine.services.versions.gaps(),
         engine.services.routing.ask_all("group.lag", partial(serve_lag, engine), []),
+        engine.services.routing.ask_all("group.voters", partial(serve_voters, engine), []),
         awaited(engine),
     )
     behind = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
@@ -332,5 +339,5 @@ async def cluster_view(engine: Observed) -> ClusterView:
         format=management.cluster_format(reader),
         upgrade=seen.upgrade,
         replicas=seen.replicas,
-        survives=survives(seen),
+        survives=survives(seen, dict(chain.from_iterable(voters.values()))),
     )
