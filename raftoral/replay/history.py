@@ -505,8 +505,19 @@ def _event(fields: Any, data: bytes) -> Event:
         raise CorruptionError(f"these bytes hold no event: {data[:40]!r}") from None
 
 
+_TAKEN_MAX: Final = 256
+_TAKEN_BYTES_MAX: Final = 1_024
+_taken: Final[dict[bytes, Event]] = {}
+"""Results of activities that `take` has decoded for a machine, which does not keep them.
+
+The owner replays each right afterwards. An entry goes to one replay only, so no two share an object.
+"""
+
+
 def decode_for_replay(data: bytes) -> Event:
     """Return `decode`, but without the value of a `Remembered`: only an attempt needs that."""
+    if len(data) <= _TAKEN_BYTES_MAX and (event := _taken.pop(data, None)) is not None:
+        return event
     if data.startswith(_HEADS[Remembered], 1):
         _, path, part, failures = unpack_first(data, 4)
         return Remembered(path, part, failures, None)
@@ -557,6 +568,10 @@ def take(data: bytes) -> Event:
     check(event)
     if len(trimmed(event)) != len(fields) - 1:
         raise CorruptionError(f"this {type(event).__name__} holds a default that is left out")
+    if type(event) is ActivityEnded and event.ok and len(data) <= _TAKEN_BYTES_MAX:
+        if len(_taken) >= _TAKEN_MAX:
+            _taken.clear()
+        _taken[data] = event
     return event
 
 

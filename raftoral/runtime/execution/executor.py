@@ -165,6 +165,8 @@ class Executor:
         """The newest revision for each meaning that runs have."""
         self._census: Census | None = None
         self._published = False
+        self._is_up = False
+        """Whether the last tick found this node up in the group, and nothing was applied since."""
         self._stops = False
         self._closed = False
 
@@ -178,6 +180,7 @@ class Executor:
         self._load()
 
     def _load(self) -> None:
+        self._is_up = False
         self._definitions.clear()
         self._revisions.clear()
         for run_id, owner in runs.live_owners(self._port.reader):
@@ -501,10 +504,11 @@ class Executor:
     # -------------------------------------------------------------- committed events
     def applied(self, events: Sequence[execution.Event]) -> None:
         """Take the events that the group's machine has just applied, in order and without a gap."""
+        self._is_up = False
         for event in events:
             match event:
-                case execution.Settled(run, base, settled):
-                    self._settled(run, base, settled)
+                case execution.Settled():
+                    self._settled(event.run, event.base, event.events)
                 case execution.RunCreated(run):
                     if run.id not in self.live:
                         self.asleep[run.id] = _asleep(run.owner)
@@ -563,17 +567,20 @@ class Executor:
         self._agenda.add_backlog((*self.live, *own))
 
     def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
-        if run.owner == self._node:
-            self._write_log(run, events)
-            if steps := sum([is_kind(data, ActivityEnded) for data in events]):
-                self._tally.steps[run.name] += steps
-                self._driver.passed_on.discard(run.id)
-            if not run.live:
+        is_live, is_own = run.live, run.owner == self._node
+        if is_own:
+            for data in events:
+                if is_kind(data, ActivityEnded):
+                    self._tally.steps[run.name] += 1
+                    self._driver.passed_on.discard(run.id)
+                elif is_log(data):
+                    self._write_log(run, data)
+            if not is_live:
                 self._tally.ended[run.name, run.status] += 1
-        elif run.live and not run.owner and any(map(_is_way_out, events)):
+        elif is_live and not run.owner and any(map(_is_way_out, events)):
             self._driver.adopt(run, self._node)  # It may not need the step that it is parked for.
         live = self.live.get(run.id)
-        if not run.live:
+        if not is_live:
             self._driver.passed_on.discard(run.id)
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
@@ -585,7 +592,8 @@ class Executor:
             if live is not None:
                 self._drop(live)
             return
-        self._agenda.add(run.id)
+        if live is not None or is_own or run.id not in self._young or self._census is not None:
+            self._agenda.add(run.id)
         if live is not None:
             self._feed(live, Committed(run, base, events))
         elif run.id in self.asleep:
@@ -595,7 +603,7 @@ class Executor:
         if live.vault is not None and live.core.replay is not None:
             live.vault.backlog.append(committed)
         else:
-            self._follow(live, lambda: live.core.step(committed))
+            self._follow(live, partial(live.core.step, committed))
 
     def _regenerated(self, run: Run) -> None:
         """Replay a run again: what this node knows of it belongs to another history."""
@@ -647,46 +655,32 @@ class Executor:
         if live is not None:
             live.core.step(MailArrived(name))
 
-    def _write_log(self, run: Run, events: list[bytes]) -> None:
-        """Log the lines of a run as its code's own: with the file and line of each `Log`."""
-        for data in filter(is_log, events):
-            line, live = decode(data), self.live.get(run.id)
-            assert isinstance(line, Logged)
-            replay = None if live is None else live.core.replay
-            place = None if replay is None else replay.logged_at.pop(line.path, None)
-            if log.isEnabledFor(logging.INFO):
-                file, number = place or (run.name, 0)
-                args = run.id, "encrypted" if run.encrypted else line.text
-                extra = {**_about(run), "step": line.path}
-                log.handle(
-                    log.makeRecord(
-                        log.name,
-                        logging.INFO,
-                        file,
-                        number,
-                        "run %s: %s",
-                        args,
-                        None,
-                        run.name,
-                        extra,
-                    )
-                )
+    def _write_log(self, run: Run, data: bytes) -> None:
+        line = decode(data)
+        assert isinstance(line, Logged)
+        log.info(
+            "run %s: %s",
+            run.id,
+            "encrypted" if run.encrypted else line.text,
+            extra={**_about(run), "step": line.path},
+        )
 
     # -------------------------------------------------------------- looking at runs
     def _work(self) -> None:
         """Look at the runs that something happened to, for a slice; then settle for all of them."""
         if self._closed:
             return
-        until = self._loop.time() + SLICE_S
-        while self._agenda:
-            run_id = self._agenda.next()
+        clock, agenda = self._loop.time, self._agenda
+        until = clock() + SLICE_S
+        while agenda:
+            run_id = agenda.next()
             try:
                 self._look_at(run_id)
             except Exception as error:
                 if run_id not in self.live:
                     raise
                 self._driver.isolate(self.live[run_id], error)
-            if self._loop.time() > until and self._agenda:
+            if clock() > until and agenda:
                 self._work_soon()
                 break
         self._driver.flush()
@@ -798,6 +792,8 @@ class Executor:
     def tick(self, *, leaves_cluster: bool = False) -> None:
         """Do what waits for no event: timers, runs whose definition was missing, young runs."""
         self._driver.has_deadline = self._stops or leaves_cluster
+        if self._is_up and not (self.live or self.asleep or self._stops):
+            return
         self.catalog_changed()
         self._check_published()
         self._grow_up()
@@ -807,6 +803,7 @@ class Executor:
             self._driver.adopt(self._driver.to_adopt.pop(run_id), self._node)
         if self._published:
             self._send_away_if_it_leaves(runs.members_up(self._port.reader))
+            self._is_up = not self._driver.leaves
         if self._driver.leaves and self._driver.has_deadline:
             for live in self.live.values():
                 self._driver.end_what_rests(live)

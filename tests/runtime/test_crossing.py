@@ -1,0 +1,80 @@
+"""Calls from other loops to the node's loop."""
+
+import asyncio
+import contextvars
+import threading
+
+import pytest
+
+from raftoral.errors import NodeStopped
+from raftoral.runtime.execution.crossing import Bridge
+from raftoral.runtime.execution.threads import loop_in_thread
+
+who = contextvars.ContextVar("who", default="none")
+
+
+@pytest.fixture
+def bridge():
+    loop, thread = loop_in_thread("node")
+    yield Bridge(loop)
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+async def where(number):
+    if number < 0:
+        raise ValueError(number)
+    return number, threading.current_thread().name, who.get()
+
+
+def test_results_and_errors_reach_each_caller_on_each_loop(bridge):
+    async def main():
+        who.set("caller")
+        calls = [bridge.call(where(number)) for number in (1, -2, 3)]
+        first, error, last = await asyncio.gather(*calls, return_exceptions=True)
+        assert (first, last) == ((1, "node", "none"), (3, "node", "none"))
+        assert repr(error) == "ValueError(-2)"
+
+    asyncio.run(main())
+    asyncio.run(main())
+
+
+def test_a_cancelled_call_is_cancelled_on_the_node_also_before_it_started(bridge):
+    cleaned = threading.Event()
+
+    async def forever():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cleaned.set()
+
+    async def main():
+        call = asyncio.create_task(bridge.call(forever()))
+        await asyncio.sleep(0)
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+
+    asyncio.run(main())
+    assert cleaned.wait(30)
+
+
+def test_the_response_of_the_last_turn_arrives():
+    loop, thread = loop_in_thread("node")
+    bridge = Bridge(loop)
+
+    async def last():
+        loop.call_soon(loop.stop)
+        return "done"
+
+    async def main():
+        call = asyncio.create_task(bridge.call(last()))
+        await asyncio.to_thread(thread.join)
+        bridge.flush()
+        loop.close()
+        assert await call == "done"
+        with pytest.raises(NodeStopped):
+            await bridge.call(where(1))
+
+    asyncio.run(main())
