@@ -18,7 +18,7 @@ class HostConfig:
     """Whether a node asks whether it could win before it stands; see `raft.elections`."""
 
     log_entries_max: int = 1_250
-    """A log that holds more applied entries than this is compacted. A node has 32 logs."""
+    """A log that holds more applied entries than this is compacted. A node has a log for each group."""
     log_entries_margin: int = 1_000
     """How many applied entries stay behind for followers that lag a little."""
     log_bytes_max: int = 16 * 1024 * 1024

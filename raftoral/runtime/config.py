@@ -26,8 +26,11 @@ LOST_AFTER_MIN: Final = timedelta(seconds=10)
 RETENTION: Final = span_of(RETENTION_MS)
 ID_RETENTION: Final = span_of(ID_RETENTION_MS)
 
-GROUPS: Final = 32
-"""The execution groups of a new cluster: as many nodes can share its work, or 96 with one place each."""
+GROUPS: Final = 12
+"""The execution groups of a new cluster: as many nodes can own runs, and 36 can have a place.
+
+With more groups, fewer steps share a log entry and its messages, so each step costs more.
+"""
 
 
 @dataclass(frozen=True, slots=True)

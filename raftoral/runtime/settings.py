@@ -169,7 +169,7 @@ SETTINGS: Final = (
         None,
         "If the nodes of join have no cluster yet, found one with so many nodes.",
     ),
-    Setting("groups", COUNT, None, "Execution groups of a new cluster, fixed then (32)."),
+    Setting("groups", COUNT, None, "Execution groups of a new cluster, fixed then (12)."),
     Setting(
         "replicas",
         COUNT,

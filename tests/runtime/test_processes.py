@@ -121,7 +121,7 @@ def test_the_same_id_started_at_once_on_three_nodes_is_one_run(tmp_path: Path) -
 
 @pytest.mark.long
 def test_several_groups_serve_any_run_from_any_node(tmp_path: Path) -> None:
-    """A new cluster has 32 execution groups; each node starts, shows and lists runs of all of them."""
+    """A new cluster has 12 execution groups; each node starts, shows and lists runs of all of them."""
     with Cluster(tmp_path) as cluster:
         for number in range(30):
             body = {"name": "bench.ten", "input": {"seed": number}, "id": f"g-{number}"}
@@ -131,9 +131,9 @@ def test_several_groups_serve_any_run_from_any_node(tmp_path: Path) -> None:
             view = _wait(cluster, (number + 1) % 3, f"g-{number}")
             assert view["result"] == 45 + number
             groups.add(view["group"])
-        assert len(groups) > 10
+        assert len(groups) > 6
         for member in cluster.members:
-            assert len(cluster.get(member, "/v1/status")["groups"]) == 33
+            assert len(cluster.get(member, "/v1/status")["groups"]) == 13
         listed = cluster.get(cluster.members[0], "/v1/runs?limit=1000")["runs"]
         assert len(listed) == 30
         started = [run["started_at"] for run in listed]
