@@ -66,16 +66,19 @@ COUNTED = {
 
 @activity("add")
 async def add(total: int, more: int) -> dict:
+    """Return a small map, as many activities do."""
     return {"total": total + more, "ok": True, "note": f"step {more}"}
 
 
 @activity("fail")
 async def fail() -> None:
+    """Raise."""
     raise ValueError("no")
 
 
 @workflow("chain", version=1)
 def chain() -> Flow[int]:
+    """Take ten steps in a row."""
     total = 0
     for step in range(STEPS):
         total = (yield from Compute(f"s{step}", add, total, step))["total"]
@@ -83,11 +86,13 @@ def chain() -> Flow[int]:
 
 
 def double(item: int) -> Flow[int]:
+    """Take one step with a timeout."""
     return (yield from Compute("add", add, item, item).timeout("1m"))["total"]
 
 
 @workflow("mixed", version=1)
 def mixed() -> Flow[int]:
+    """Use branches, a timer, a retry and a child."""
     doubled = yield from ForEach("items", [1, 2, 3], double, by=str)
     yield from Sleep("10ms")
     try:
@@ -98,15 +103,21 @@ def mixed() -> Flow[int]:
 
 
 class Clock:
+    """The loop's virtual time."""
+
     def __init__(self, loop):
         self.monotonic = loop.time
 
     def wall(self):
+        """Return milliseconds since 1970."""
         return 1_800_000_000_000 + int(self.monotonic() * 1_000)
 
 
 class Alone(MemoryTransport):
+    """A transport without peers."""
+
     def names_changed(self):
+        """Do nothing."""
         pass
 
 
@@ -120,12 +131,14 @@ class Caller(RunCalls):
         self._unique = unique
 
     async def many(self, code, count, expected):
+        """Run a workflow so many times at once."""
         results = await asyncio.gather(*(self.run(code) for _ in range(count)))
         assert results == [expected] * count
 
 
 @asynccontextmanager
 async def node(**settings):
+    """Run one node with its disk in memory."""
     loop, numbers = asyncio.get_running_loop(), itertools.count()
     config = NodeConfig(data="a disk in memory", listen="127.0.0.1:7400", **settings)
     clock, store = Clock(loop), MemoryNodeStore()
@@ -173,6 +186,8 @@ def counting():
 
 
 def test_a_step_stays_within_its_budget():
+    """The first hundred runs only warm the caches."""
+
     async def main():
         async with node() as caller:
             await caller.many(chain, RUNS, 45)
@@ -187,6 +202,8 @@ def test_a_step_stays_within_its_budget():
 
 
 def test_idle_groups_cost_next_to_nothing():
+    """Eighty groups make few calls more than eight."""
+
     async def calls_a_second(groups):
         async with node(groups=groups) as caller:
             await caller.many(chain, 20, 45)
@@ -205,6 +222,7 @@ def test_idle_groups_cost_next_to_nothing():
 
 @pytest.mark.parametrize(("code", "expected"), [(chain, 45), (mixed, 57)])
 def test_runs_leave_nothing_for_the_cycle_collector(code, expected, caplog):
+    """Each collection stops the whole application."""
     caplog.set_level("CRITICAL", "raftoral")  # A captured record would keep its traceback alive.
 
     async def main():

@@ -15,6 +15,7 @@ who = contextvars.ContextVar("who", default="none")
 
 @pytest.fixture
 def bridge():
+    """Yield a bridge to a loop in another thread."""
     loop, thread = loop_in_thread("node")
     yield Bridge(loop)
     loop.call_soon_threadsafe(loop.stop)
@@ -23,12 +24,15 @@ def bridge():
 
 
 async def where(number):
+    """Return the thread and the context variable that this sees."""
     if number < 0:
         raise ValueError(number)
     return number, threading.current_thread().name, who.get()
 
 
 def test_results_and_errors_reach_each_caller_on_each_loop(bridge):
+    """The caller's context variables stay behind."""
+
     async def main():
         who.set("caller")
         calls = [bridge.call(where(number)) for number in (1, -2, 3)]
@@ -41,6 +45,7 @@ def test_results_and_errors_reach_each_caller_on_each_loop(bridge):
 
 
 def test_a_cancelled_call_is_cancelled_on_the_node_also_before_it_started(bridge):
+    """Its `finally` blocks run."""
     cleaned = threading.Event()
 
     async def forever():
@@ -61,6 +66,7 @@ def test_a_cancelled_call_is_cancelled_on_the_node_also_before_it_started(bridge
 
 
 def test_the_response_of_the_last_turn_arrives():
+    """Later calls are refused."""
     loop, thread = loop_in_thread("node")
     bridge = Bridge(loop)
 
