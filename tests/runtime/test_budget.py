@@ -118,7 +118,6 @@ class Alone(MemoryTransport):
 
     def names_changed(self):
         """Do nothing."""
-        pass
 
 
 class Caller(RunCalls):
