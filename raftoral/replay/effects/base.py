@@ -68,7 +68,7 @@ def check_key(key: str, what: str = "a step") -> str:
     return key
 
 
-def check_idempotency_key(key: str) -> str:
+def check_idempotency_key(key: object) -> str:
     """Return ``key`` if an activity can pass it on to another system; else raise `UsageError`."""
     if not (
         isinstance(key, str) and 0 < len(key) <= IDEMPOTENCY_KEY_LENGTH_MAX and key.isprintable()

@@ -157,7 +157,7 @@ class Counts:
         return [[*key, number] for key, number in found.items()]
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
-        rows = []
+        rows: list[Any] = []
         waiting: dict[str, list[Any]] = {}
         for group in groups:
             await self._counted(group)
