@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.sim.soak import Layer
 from tests.sim.stack.cluster import StackCluster
-from tests.sim.stack.moving import MovingCluster
+from tests.sim.stack.resizing import ResizingCluster
 from tests.sim.stack.routine import RoutineCluster
 
 RARE: Final = (
@@ -65,8 +65,17 @@ RARE: Final = (
 WORKFLOWS: Final = Layer("workflows", StackCluster, RARE)
 GROUPS: Final = Layer(
     "groups",
-    MovingCluster,
-    (*RARE, "groups entered again", "groups left", "places moved", "zones set"),
+    ResizingCluster,
+    (
+        *RARE,
+        "groups entered again",
+        "groups grown",
+        "groups left",
+        "groups shrunk",
+        "places moved",
+        "two nodes lost",
+        "zones set",
+    ),
 )
 ROUTINE: Final = Layer(
     "routine",

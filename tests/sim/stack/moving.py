@@ -46,7 +46,10 @@ class MovingCluster(StackCluster):
         if index <= self._counted or result[0] != "ok":
             return
         self._counted = index
-        taken = commands.decode(command)
+        self.note(commands.decode(command))
+
+    def note(self, taken: Command) -> None:
+        """Count a command that group 0 has accepted."""
         if taken.tag in COUNTED:
             self.count[COUNTED[taken.tag]] += 1
         if isinstance(taken, commands.Closed):

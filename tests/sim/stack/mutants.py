@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.groups.host import Host
@@ -10,7 +11,9 @@ from raftoral.owner import deciding
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
+from raftoral.runtime.cluster.members import Members
 from raftoral.runtime.execution.executor import Executor
+from raftoral.runtime.monitoring import health
 from raftoral.storage.base import NodeStore
 from tests.sim.mutants import Mutant
 
@@ -79,7 +82,18 @@ ROUTINE_MUTANTS: Final = (
     Mutant("count a crash as planned", owners, "planned_losses", _all_planned),
 )
 
+
+def _count_learners(right: Callable[..., int]) -> object:
+    return lambda seen, group: right(seen, replace(group, members=group.meant))
+
+
+RESIZE_MUTANTS: Final = (
+    Mutant("report no promoted member", Members, "_report_promoted", _returning(None)),
+    Mutant("count members that do not vote yet", health, "_spare", _count_learners),
+)
+
 MOVE_MUTANTS: Final = (
+    *RESIZE_MUTANTS,
     Mutant("remove the data of a member", Manager, "_has_left", _close_before_it_is_told),
 )
 

@@ -1,0 +1,28 @@
+"""Groups of three and five in the simulator, and the planted bugs that it finds there."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.cluster import CONVERGES, Options
+from tests.sim.soak import hunt, quiet
+from tests.sim.stack.layer import GROUPS
+from tests.sim.stack.mutants import RESIZE_MUTANTS
+from tests.sim.stack.resizing import SURVIVES, ResizingCluster
+
+pytestmark = pytest.mark.long
+
+
+def test_groups_grow_and_shrink_under_all_faults() -> None:
+    """Nothing is lost, and in the end all groups continue without two nodes."""
+    with quiet():
+        report = ResizingCluster(1, Options(seconds=20.0)).run()
+    assert report.violation is None, report.violation
+    assert all(report.count[each] for each in ("groups grown", "groups shrunk", "two nodes lost"))
+
+
+@pytest.mark.parametrize(("number", "promise"), [(0, CONVERGES), (1, SURVIVES)])
+def test_a_planted_bug_is_caught(number: int, promise: str) -> None:
+    """Growth that never ends, and a status that counts members who do not vote yet."""
+    found = hunt(RESIZE_MUTANTS[number], range(5, 25), 10.0, GROUPS)
+    assert found.violation.startswith(promise)
