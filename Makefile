@@ -14,7 +14,7 @@ RUNS   ?= 100000
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos scale endure netns rewrite golden record-release clean install
+.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos drill bench-backup scale endure netns rewrite golden record-release clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -65,6 +65,9 @@ pythons: $(STAMP) ## the quick tests under every supported Python here, and a ru
 bench: $(STAMP)  ## the table of speeds; also build/bench.jsonl
 	@$(BIN)/python -m tests.bench
 
+bench-backup: $(STAMP) ## backup and restore of 200 MB and of 2 GB: time and peak memory
+	@$(BIN)/python -m tests.bench.backup
+
 # LANG is in most environments too, where it means something else.
 conformance: $(STAMP) ## requirements for durable execution that others wrote: make conformance LANG=rwf CORPORA=DIR
 	@$(BIN)/python -m tests.conformance $(CORPORA) $(if $(filter command,$(origin LANG)),--lang $(LANG))
@@ -98,6 +101,9 @@ fuzz-api: $(STAMP) ## three minutes of requests that schemathesis makes from /op
 
 chaos: $(STAMP)  ## three processes, eight clients, a kill -9 every two seconds: make chaos MINUTES=5
 	@$(BIN)/python -m tests.chaos --minutes $(if $(filter file,$(origin MINUTES)),5,$(MINUTES)) $(if $(LAYER),--layer $(LAYER))
+
+drill: $(STAMP)  ## 20,000 runs under load: add, remove and restart nodes, rotate keys, burst, back up, restore
+	@$(BIN)/python -m tests.drill
 
 scale: $(STAMP)  ## one node, three, six, nine and three again, under load, a kill -9 in each phase
 	@$(BIN)/python -m tests.chaos --scale $(if $(SEED),--seed $(SEED))
