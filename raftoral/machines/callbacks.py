@@ -1,7 +1,7 @@
 """Steps that an external system completes with a token: opened, kept alive, completed or timed out.
 
 A token names its run and step and holds a secret, so its holder can complete that step and no
-other. The rule it keeps: a callback is completed once (semantics 6.3); the same completion again is
+other. The rule it keeps: a callback is completed once; the same completion again is
 accepted, another one is rejected.
 """
 
@@ -155,7 +155,7 @@ def opened(step: Step, run: Run, event: CallbackOpened) -> None:
 
 
 def timed_out(step: Step, run: Run, event: CallbackEnded) -> None:
-    """Complete a callback because its time is up; the group looks whether it is (semantics 5.2)."""
+    """Complete a callback because its time is up; the group looks whether it is."""
     record = find(step.txn, run.id, event.path)
     if record is None or record.outcome:
         raise Refused("stale", f"no callback `{event.path}` waits")

@@ -1,7 +1,7 @@
 """A run's children and its parent: which run asked for which, and what happens at the end of one.
 
 Owns the records of the children that a run waits for or will close. The rule it keeps: a child is
-requested once and its end is taken once, however often either message comes (semantics 6.3).
+requested once and its end is taken once, however often either message comes.
 """
 
 from __future__ import annotations

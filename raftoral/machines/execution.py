@@ -197,7 +197,7 @@ def _by(step: Step, command: commands.By) -> Result:
 
 
 def _delivered(step: Step, command: commands.Delivered) -> Result:
-    """Apply what comes from another group, unless it is a late copy (semantics 6.3)."""
+    """Apply what comes from another group, unless it is a late copy."""
     if not outbox.take(step, command.group, command.number, command.low):
         return ["ok", "passed"]
     step.origin = (command.group, command.number)

@@ -60,7 +60,7 @@ FORK_BYTES_MAX: Final = 384 * 1024
 
 # ------------------------------------------------------------------ restart
 def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
-    """Begin the next generation of a run with another input (semantics 7.1).
+    """Begin the next generation of a run with another input.
 
     Mailboxes and the ids seen stay, so does its owner. Timers, callbacks and searched cells go;
     children are closed by their policy.

@@ -53,7 +53,7 @@ def check_live(run: Run) -> None:
 
 
 def cancel(step: Step, command: commands.Cancel) -> Result:
-    """Ask a run to stop, once: its code meets `Cancelled` at its next effect (semantics 7.3)."""
+    """Ask a run to stop, once: its code meets `Cancelled` at its next effect."""
     return _asked(step, command, _cancel)
 
 
@@ -225,7 +225,7 @@ def _asked(step: Step, command: C, change: Callable[[Step, Run, C], Result]) -> 
 
 
 def child_done(step: Step, command: commands.ChildEnded) -> Result:
-    """Give a child's end to the parent that awaits it; to any other it is nothing (semantics 6.3).
+    """Give a child's end to the parent that awaits it; to any other it is nothing.
 
     The answer is ok in both cases: the child's group has done its duty.
     """

@@ -1,7 +1,7 @@
 """The mailboxes of a run: signals, which are taken, and updates, which are answered as well.
 
 A mailbox holds what came under one name, the oldest first. The rules it keeps: one id is one signal
-(or update) until the run is forgotten; the oldest is taken, once; an answer stays (semantics 7.2).
+(or update) until the run is forgotten; the oldest is taken, once; an answer stays.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 
 # ------------------------------------------------------------------ taking
 def take(step: Step, run: Run, event: SignalReceived) -> None:
-    """Take the oldest signal of its name; any other is refused (semantics 5.2)."""
+    """Take the oldest signal of its name; any other is refused."""
     _remove_oldest(step.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 

@@ -95,7 +95,7 @@ def publish(step: Step, command: commands.Publish) -> Result:
 
 
 def take_over(step: Step, command: commands.TakeOver) -> Result:
-    """Spread some runs of the lost node over the living members (semantics 4.1)."""
+    """Spread some runs of the lost node over the living members."""
     if command.lost == NOBODY:
         raise UsageError("node 0 is nobody")
     known = runs.members(step.txn)
@@ -113,7 +113,7 @@ def take_over(step: Step, command: commands.TakeOver) -> Result:
 
 
 def hand_over(step: Step, command: commands.HandOver) -> Result:
-    """Give a run to one member, or to one that has not given it up yet (semantics 4.3)."""
+    """Give a run to one member, or to one that has not given it up yet."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]

@@ -1,7 +1,7 @@
 """The ids of runs that were removed: still taken, though history and result are gone.
 
 Owns a short record of each: digests of its id, of its workflow and input, and how it ended. The rule
-it keeps: one id is one run for as long as the run said when it started (semantics 7.4). The ids of
+it keeps: one id is one run for as long as the run said when it started. The ids of
 children are not kept: only a message of their parent begins them, and `raftoral.machines.outbox`
 drops late copies of those.
 """

@@ -1,8 +1,7 @@
 """How long a group keeps what has ended, and how that is removed: by one entry for many.
 
 Owns the *age* of the group, which all such times are counted on: for how long the group has been up.
-The rules it keeps: a clock that jumps removes nothing, and no entry removes more keys than it may
-(semantics 7.4).
+The rules it keeps: a clock that jumps removes nothing, and no entry removes more keys than it may.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ def forget(step: Step, command: commands.Forget) -> Result:
     """Remove histories, runs and ids whose time is over.
 
     Nothing that another group still needs is in an index here: a child whose end is not reported
-    yet, a run that may get a second start (semantics 6.3).
+    yet, a run that may get a second start.
     """
     outbox.let_go(step)
     now = age(step)

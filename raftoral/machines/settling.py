@@ -1,7 +1,7 @@
 """How an owner extends a history: each event checked against the state as the ones before leave it.
 
-The rules it keeps: a history only grows by a settlement of the current epoch at the current end
-(semantics 3.1); each event is checked against what the ones before it leave.
+The rules it keeps: a history only grows by a settlement of the current epoch at the current end;
+each event is checked against what the ones before it leave.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """How a run begins, and what happens if its id is taken.
 
 The rule it keeps: one id is one run, also for a while after its history was removed. Starting it
-again joins it, or is refused (semantics 6.2).
+again joins it, or is refused.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def timer_set(step: Step, run: Run, event: TimerStarted) -> Run:
 
 
 def check_fired(step: Step, run: Run, path: str) -> None:
-    """Refuse a timer that is not set, or not due (semantics 5.2)."""
+    """Refuse a timer that is not set, or not due."""
     due = step.txn.get(layout.timer_key(run.id, path))
     if due is None:
         raise Refused("stale", f"no timer `{path}` is set")

@@ -1,4 +1,4 @@
-"""Branches, sagas, children and whoever is outside: their paths and events (semantics 1 and 2)."""
+"""Branches, sagas, children and whoever is outside: their paths and events."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_two_loops_of_one_name_are_told_apart() -> None:
     assert done == ["x[0]/compute#0", "x#1[0]/compute#0", "x#2[0]/compute#0"]
 
 
-# ------------------------------------------------------------------ language 1.5, the six points
+# ------------------------------------------------------------------ six rules of the language
 def test_1_a_signal_never_interrupts_a_statement() -> None:
     """Signals wait in a mailbox, first come first served, until an `await` takes one."""
     text = """

@@ -1,4 +1,4 @@
-"""Between groups: whatever the network does to messages, each counts once (semantics 6.3)."""
+"""Between groups: whatever the network does to messages, each counts once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.machines.pair import Pair
 def test_a_child_starts_once_and_its_end_is_told_once(seed: int) -> None:
     """With loss, repetition, delay, reorder and forgetting: one start, one end, nothing stays behind.
 
-    Semantics 6.3. Every child that was asked for began exactly once; every parent that still
+    Every child that was asked for began exactly once; every parent that still
     waited was told exactly the end that its child had; a child that was left was closed by its
     policy; in the end no message waits, and nothing is kept for another group's sake.
     """

@@ -125,7 +125,7 @@ def timed_out(name: str) -> CallbackEnded:
 
 
 def test_a_callback_times_out_when_it_is_due() -> None:
-    """The group looks whether the time is up (semantics 5.2); then the token is of no use."""
+    """The group looks whether the time is up; then the token is of no use."""
     group, token = started(due=2_000)
     assert group.settle(timed_out("Timeout"))[:2] == ["refused", "early"]
     group.now = 2_000
@@ -136,7 +136,7 @@ def test_a_callback_times_out_when_it_is_due() -> None:
 
 
 def test_a_beat_moves_the_silence_only() -> None:
-    """Each sign of life begins the silence anew and writes no event (semantics 5.2)."""
+    """Each sign of life begins the silence anew and writes no event."""
     group, token = started(beat=500)
     group.now = 1_400
     assert group.apply(commands.BeatCallback(token)) == ["ok", "beaten"]

@@ -45,7 +45,7 @@ def parent_and_child(**options: Any) -> Group:
 
 # ------------------------------------------------------------------ asking
 def test_a_child_is_asked_for_by_one_message() -> None:
-    """The ask puts one start into the outbox, with the parent that it is for (semantics 6.3)."""
+    """The ask puts one start into the outbox, with the parent that it is for."""
     group = Group()
     group.start()
     assert group.ask() == ["ok", 2]
@@ -99,7 +99,7 @@ def test_what_is_under_a_child_is_not_under_its_parent() -> None:
 
 # ------------------------------------------------------------------ the end of a child
 def test_the_end_of_a_child_is_taken_once() -> None:
-    """Told as often as may be, the parent's history has it once (semantics 6.3)."""
+    """Told as often as may be, the parent's history has it once."""
     group = parent_and_child()
     group.settle(DONE, run_id=KID)
     assert deliver(group, 2, done=False) == ["ok", "told"]
@@ -117,7 +117,7 @@ def test_a_failed_child_tells_its_failure() -> None:
 
 
 def test_a_child_is_kept_until_its_end_is_told() -> None:
-    """Retention leaves a child whose end is in the outbox, and takes it after (semantics 6.3)."""
+    """Retention leaves a child whose end is in the outbox, and takes it after."""
     group = parent_and_child()
     group.apply(commands.Passed(1, outbox.low(group.state)))
     group.settle(DONE, run_id=KID)
@@ -221,7 +221,7 @@ def test_a_start_that_is_refused_for_good_fails_the_call() -> None:
 )
 @pytest.mark.parametrize("detached", [True, False])
 def test_a_child_is_closed_by_its_policy(close: str, said: Any, end: Any, detached: bool) -> None:
-    """At the end of its parent, or of its generation, or of its branch (semantics 7.1)."""
+    """At the end of its parent, or of its generation, or of its branch."""
     group = parent_and_child(close=close, detached=detached)
     group.settle(end)
     assert group.said() == said

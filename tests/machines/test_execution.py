@@ -203,7 +203,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
 
 # ------------------------------------------------------------------ starting
 def test_the_same_start_joins() -> None:
-    """Starting a run twice with one name and input is one run (semantics 6.2)."""
+    """Starting a run twice with one name and input is one run."""
     group = Group()
     assert group.start()[:2] == ["ok", "started"]
     assert group.start()[:2] == ["ok", "joined"]
@@ -266,7 +266,7 @@ def test_the_bound_of_live_runs_holds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 # ------------------------------------------------------------------ settling
 def test_a_settlement_of_another_epoch_or_base_is_stale() -> None:
-    """Only the current epoch at the current length settles (semantics 3.1)."""
+    """Only the current epoch at the current length settles."""
     group = Group()
     group.start()
     run = group.run()
@@ -280,7 +280,7 @@ def test_a_settlement_of_another_epoch_or_base_is_stale() -> None:
 
 
 def test_a_timer_fires_when_it_is_due_and_the_settlement_is_whole() -> None:
-    """A firing too early drops all that came with it; when due it goes in, once (semantics 5.2)."""
+    """A firing too early drops all that came with it; when due it goes in, once."""
     group = Group()
     group.start()
     assert group.settle(TimerFired("t"))[:2] == ["refused", "stale"]
@@ -293,7 +293,7 @@ def test_a_timer_fires_when_it_is_due_and_the_settlement_is_whole() -> None:
 
 
 def test_only_the_oldest_signal_is_taken_and_once() -> None:
-    """Signals are taken in the order of the log, each once, as what they are (semantics 5.2)."""
+    """Signals are taken in the order of the log, each once, as what they are."""
     group = Group()
     group.start()
     group.signal("go", "s1", True)
@@ -381,7 +381,7 @@ def test_a_settlement_extends_exactly_the_history_that_it_was_worked_out_for() -
     """One that was sent behind another is refused when something else took that one's place.
 
     An owner sends `CellSet` and, behind it, `ActivityEnded`. The run is asked to stop meanwhile: `CellSet` comes to
-    nothing, the length fits for `ActivityEnded` all the same, and the history does not (semantics 3.1).
+    nothing, the length fits for `ActivityEnded` all the same, and the history does not.
     """
     group = Group()
     group.start()
@@ -419,7 +419,7 @@ def test_many_is_several_commands_with_an_answer_each() -> None:
 
 # ------------------------------------------------------------------ signals
 def test_one_id_is_one_signal() -> None:
-    """A signal repeated under its id is delivered once, even after it was taken (semantics 7.2)."""
+    """A signal repeated under its id is delivered once, even after it was taken."""
     group = Group()
     group.start()
     assert group.signal("go", "s1") == ["ok", "delivered"]
@@ -528,7 +528,7 @@ def test_only_members_that_are_up_inherit() -> None:
 
 
 def test_a_hand_over_goes_round_and_parks_when_nobody_is_left() -> None:
-    """Each owner that gives up is remembered; after the last the run is parked (semantics 4.3)."""
+    """Each owner that gives up is remembered; after the last the run is parked."""
     group = Group()
     group.start()
     seen = []
@@ -580,7 +580,7 @@ def test_nothing_lies_under_the_key_of_something_else() -> None:
 
 
 def test_the_clock_never_goes_back() -> None:
-    """An entry stamped earlier than the last one counts as stamped the same (semantics 5.1)."""
+    """An entry stamped earlier than the last one counts as stamped the same."""
     group = Group()
     group.apply(b"nonsense", at=9_000)
     assert group.machine.clock(group.state) == 9_000

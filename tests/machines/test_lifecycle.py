@@ -30,7 +30,7 @@ def pause(group: Group) -> Any:
 
 # ------------------------------------------------------------------ cancel and terminate
 def test_cancelling_twice_is_one_event() -> None:
-    """A cancel arrives once, whoever asks again, also after the run has ended (semantics 7.3)."""
+    """A cancel arrives once, whoever asks again, also after the run has ended."""
     group = Group()
     group.start()
     assert cancel(group) == ["ok", "cancelling"]
@@ -44,7 +44,7 @@ def test_cancelling_twice_is_one_event() -> None:
 
 
 def test_an_arrival_makes_a_settlement_under_way_stale() -> None:
-    """Whatever arrives extends the history, so its owner has to look again (semantics 3.1)."""
+    """Whatever arrives extends the history, so its owner has to look again."""
     group = Group()
     group.start()
     base = group.run().length

@@ -85,7 +85,7 @@ def test_a_run_is_found_by_the_last_value_of_its_cell() -> None:
 
 
 def test_a_restart_empties_the_searched_cells() -> None:
-    """The next generation has set nothing yet, so nothing of the last is found (semantics 7.1)."""
+    """The next generation has set nothing yet, so nothing of the last is found."""
     group = Group()
     start(group, ["status"])
     group.settle(CellSet("status", "new"))

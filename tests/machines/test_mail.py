@@ -26,7 +26,7 @@ def update(group: Group, update_id: str, payload: Any = 1, name: str = "add") ->
 
 
 def test_an_update_is_answered_once_and_the_answer_stays() -> None:
-    """The same id is one update, and whoever asks again gets the answer it had (semantics 7.2)."""
+    """The same id is one update, and whoever asks again gets the answer it had."""
     group = Group()
     group.start()
     assert update(group, "u1", 7) == ["ok", "delivered"]
@@ -103,7 +103,7 @@ def test_the_boxes_of_signals_and_updates_are_apart(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_restart_keeps_mailboxes_and_what_was_seen() -> None:
-    """What was not taken waits for the next generation, and no id comes twice (semantics 7.1)."""
+    """What was not taken waits for the next generation, and no id comes twice."""
     group = Group()
     group.start()
     group.signal("go", "s1")

@@ -91,7 +91,7 @@ def test_a_schedule_starts_a_run_named_by_its_time() -> None:
 
 
 def test_each_recorded_time_fires_once_and_when_it_is_due() -> None:
-    """A time that is not the recorded one, or too early, fires nothing (semantics 5.2)."""
+    """A time that is not the recorded one, or too early, fires nothing."""
     group = Group()
     group.now = NINE - 1
     put(group)

@@ -147,7 +147,7 @@ def test_a_workflow_without_effects_is_a_start_and_an_end() -> None:
 
 
 def test_unnamed_steps_are_counted_in_their_scope() -> None:
-    """The n-th unnamed step of a kind in a scope is ``kind#n`` there (semantics 1.1)."""
+    """The n-th unnamed step of a kind in a scope is ``kind#n`` there."""
     assert paths(scopes, "ActivityEnded") == [
         f"turn-{turn}/compute#{n}" for turn in range(3) for n in range(2)
     ]

@@ -582,7 +582,7 @@ async def test_a_plain_function_around_a_coroutine_function_is_awaited() -> None
 
 @run
 async def test_no_attempt_begins_while_the_leader_is_not_heard() -> None:
-    """A cut-off owner starts no activity (semantics 3.5), and begins once it hears the leader."""
+    """A cut-off owner starts no activity, and begins once it hears the leader."""
     calls: list[int] = []
 
     @activity("note")

@@ -67,7 +67,7 @@ def test_a_crash_after_any_event_changes_nothing(flow: Workflow[Any, Any]) -> No
 
 
 def test_a_crash_behind_asked_interrupts_what_may_be_attempted_once() -> None:
-    """After a crash between `Asked` and the result, nobody attempts it again (semantics 3.6)."""
+    """After a crash between `Asked` and the result, nobody attempts it again."""
     whole, told = grown(forest.once)
     one, cut = grown(
         forest.once, 1 + next(n for n, line in enumerate(told) if "AttemptClaimed" in line)

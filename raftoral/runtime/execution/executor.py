@@ -628,7 +628,7 @@ class Executor:
             return
         lags = live.vault is not None and live.vault.backlog
         if lags or live.core.slow or (lost == self._node and live.core.replay is not None):
-            # Another node owns the run now: start over from what is settled (semantics 3.5), once all
+            # Another node owns the run now: start over from what is settled, once all
             # events of this batch were seen.
             self._regenerated(run)
             return
