@@ -248,8 +248,11 @@ class Index:
                 self._walk(arguments)
             case ast.Call(_, ast.Name(_, "calls"), args):
                 for arg in args:  # of a test: it names what was called
-                    words = _dotted(arg.value)
-                    self._refer(words, arg.value.span, "activity", "workflow")
+                    called = arg.value
+                    if isinstance(called, ast.Call):
+                        self._walk(called.args)
+                        called = called.callee
+                    self._refer(_dotted(called), called.span, "activity", "workflow")
             case ast.Call(_, ast.Name(_, function) as callee, args):
                 self._walk(callee)
                 self._arguments("function", function, args)
@@ -381,7 +384,7 @@ class Index:
         match node:
             case ast.Mock(_, name_, answer_) | ast.MockTakes(_, name_, answer_):
                 self._refer(name_.text, name_.span, "activity", "workflow")
-                self._walk(answer_)
+                self._walk((node.args, answer_))
             case ast.TestDef(_, _, name_, _, steps):
                 self._refer(name_.text, name_.span, "workflow")
                 self._blocks.append(self._inside(name_.text))

@@ -6,32 +6,42 @@ An activity that a block does not mock gives none if it has no result, and fails
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import to_plain
-from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
+from raftoral.errors import InvalidInput, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.check.nodes import numbered
 from raftoral.lang.evaluate.expressions import Around, expression
 from raftoral.lang.evaluate.frames import Meter, Shared, Sound
 from raftoral.lang.evaluate.program import Compiler, load
+from raftoral.lang.evaluate.run import queries_of
 from raftoral.lang.ir import FUEL, Unit
-from raftoral.lang.primitives import text
+from raftoral.lang.primitives import same, text
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.replay.context import current
 from raftoral.replay.failures import as_error
-from raftoral.replay.history import CallbackOpened, CellSet, ChildRequested, Event, RunEnded, decode
+from raftoral.replay.history import (
+    CallbackOpened,
+    CellSet,
+    ChildRequested,
+    Event,
+    RunEnded,
+    RunStarted,
+    decode,
+)
 from raftoral.replay.wording import error_line
 from raftoral.testing.mocks import Takes, outcome_of
 from raftoral.testing.world import World
 from raftoral.values import span_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.lang.check.trials import Expectation, Happening, Mocked, Trial
+    from raftoral.lang.check.trials import Expectation, Happening, Mocked, Trial, Wanted
     from raftoral.lang.compile import Compiled, WorkflowUnit
     from raftoral.lang.ir import Node
     from raftoral.lang.source import Span
@@ -134,7 +144,7 @@ def _stand_in(
         records=around.records,
         enums=around.enums,
         errors=[],
-        activities=[[activity, [], result, [], True]],
+        activities=[[activity, params, result, [], True]],
         children=[],
         signals=[],
         updates=[],
@@ -143,7 +153,15 @@ def _stand_in(
         functions=[],
         slots=slot,
         body=[
-            ["compute", slot, "result", activity, [], bare, None],
+            [
+                "compute",
+                slot,
+                "result",
+                activity,
+                [["local", n] for n in range(1, slot)],
+                bare,
+                None,
+            ],
             ["return", ["local", slot]],
         ],
         fuel=FUEL,
@@ -171,16 +189,20 @@ class _Trying:
             for one in compiled.units
             if (one.name, one.version) == (trial.workflow, trial.version)
         )
+        self.ir = unit.ir
         program = load(unit.ir).unit
         self.numbers: Mapping[tuple[str, str], int] = trial.numbers
         compiler = Compiler(program)
         self.around = Around(Decoder(dict(program.records), dict(program.enums), strict=False))
         compiler.around = self.around
         compiler.functions_of(trial.functions)
-        results = {name: result for name, _, result, _, _ in program.activities}
+        units = [load(one.ir).unit for one in compiled.units]
+        results = {name: result for one in units for name, _, result, _, _ in one.activities}
+        results |= {name: result for one in units for name, _, _, result in one.children}
         self.compiled = compiled
         self.world = self.world_of(self.mocks(results))
         self.ended_at = 0
+        self.children: dict[RunId, str] = {}
         self.events: list[Event] = []
         self.settled: list[tuple[RunId, Event]] = []
         self.wrong: list[tuple[Span, str]] = []
@@ -211,34 +233,50 @@ class _Trying:
         queues: dict[str, list[Mocked]] = {}
         for mock in self.trial.mocks:
             queues.setdefault(mock.name, []).append(mock)
-        takes = {name: self.value(span) for name, span in self.trial.takes}
+        silent = {name for name, result in results.items() if result == ["none"]}
         found: dict[str, Callable[..., Any]] = {}
-        names = {*queues, *takes, *(n for n, result in results.items() if result == ["none"])}
-        for name in names:
-            answer = self.mock(queues.get(name, []), takes.get(name))
-            found[name] = found[_STAND_IN + name] = answer
+        for name in {*queues, *(name for name, _, _ in self.trial.takes), *silent}:
+            queue = sorted(queues.get(name, []), key=lambda mock: not mock.wanted)
+            found[name] = found[_STAND_IN + name] = self.mock(name, queue, silent=name in silent)
         return found
 
-    def mock(self, queue: list[Mocked], takes: Any) -> Callable[..., Any]:
+    def selects(self, wanted: Wanted, given: Any) -> bool:
+        """Return whether the arguments of a call, by position or by name, have the wanted values."""
+        return all(
+            same(given.get(name) if isinstance(given, dict) else given[place], self.value(node))
+            for place, name, node in wanted
+        )
+
+    def takes(self, name: str, args: Sequence[Any]) -> Any:
+        """Return how long an attempt takes: by the last line that selects it, one with arguments first."""
+        lines = [one for one in self.trial.takes if one[0] == name and self.selects(one[2], args)]
+        lines.sort(key=lambda one: bool(one[2]))
+        return self.value(lines[-1][1]) if lines else None
+
+    def mock(self, name: str, queue: list[Mocked], *, silent: bool) -> Callable[..., Any]:
         left = [mock.times for mock in queue]
         # An attempt that a crash has lost is made again, and is answered as it was.
         known: dict[tuple[str, int, str, int], Mocked | None] = {}
 
-        def take() -> Mocked | None:
-            for place, mock in enumerate(queue):
+        def take(args: Sequence[Any]) -> Mocked | None:
+            places = [at for at, mock in enumerate(queue) if self.selects(mock.wanted, args)]
+            if queue and not places and not silent:
+                shown = ", ".join(map(text, args))
+                raise WorkflowFailed("UnknownActivity", f"no mock is for {name}({shown:.200})")
+            for place in places:
                 if left[place] == 0:
                     continue
                 if left[place] is not None:
                     left[place] -= 1  # type: ignore[operator]
-                return mock
+                return queue[place]
             return None
 
-        def answer(*_args: Any, **_named: Any) -> Any:
+        def answer(*args: Any, **_named: Any) -> Any:
             one = current()
             attempt = (one.run_id, one.generation, one.path, self.world.ended_before)
             if attempt not in known:
-                known[attempt] = take()
-            mock = known[attempt]
+                known[attempt] = take(args)
+            mock, takes = known[attempt], self.takes(name, args)
             if mock is not None:
                 return self.answered(mock, takes)
             return None if takes is None else Takes(takes)
@@ -264,6 +302,14 @@ class _Trying:
         world.settled = self.note
         world.choose = partial(self.choose, world.choose)
         try:
+            for one in trial.expectations:
+                if one.when is not None:
+                    # First thing in the next millisecond, so that it sees all that happens in its own.
+                    when = self.value(one.when)
+                    world.at(
+                        when + timedelta(milliseconds=1),
+                        partial(self.check, one, [None, None, when]),
+                    )
             for happening in trial.happenings:
                 world.at(self.value(happening.when), partial(self.happen, happening))
             given = {name: self.value(node) for name, node in trial.given}
@@ -301,7 +347,11 @@ class _Trying:
             raise UsageError(f"the test does not end: its runs have written {EVENTS_MAX:,} events")
         if len(self.settled) == self.crash_behind:
             self.world.crash_soon(rejoin=True)
-        if self.early and run_id == _RUN and isinstance(event, CallbackOpened):
+        if run_id != _RUN and isinstance(event, RunStarted):
+            self.children[run_id] = self.world.definition_of(run_id).name
+        if run_id != _RUN and isinstance(event, RunEnded):
+            self.children.pop(run_id, None)
+        if self.early and isinstance(event, CallbackOpened | RunStarted):
             early, self.early = self.early, []
             for one in early:
                 self.world.at("0s", partial(self.happen, one))
@@ -310,7 +360,15 @@ class _Trying:
 
     def happen(self, one: Happening) -> None:
         world = self.world
-        if world.status(_RUN) not in ("running", "paused"):
+        run_id: str | None = _RUN
+        if one.child:
+            run_id = next((key for key, name in self.children.items() if name == one.child), None)
+        elif world.status(_RUN) not in ("running", "paused"):
+            return
+        if run_id is None:
+            if self.fault is None:
+                raise UsageError(f"no child {one.child} runs when the test sends it {one.name}")
+            self.early.append(one)
             return
         match one.what:
             case "crash":
@@ -318,19 +376,19 @@ class _Trying:
             case "cancel":
                 world.cancel(_RUN, "the test says so")
             case "signal":
-                world.signal(_RUN, one.name, self.payload(one))
+                world.signal(run_id, one.name, self.payload(one))
             case "update":
-                world.update(_RUN, one.name, self.payload(one))
+                world.update(run_id, one.name, self.payload(one))
             case _:
-                self.complete(one)
+                self.complete(one, run_id)
 
     def payload(self, one: Happening) -> dict[str, Any]:
         return {name: self.value(node) for name, node in one.given}
 
-    def complete(self, one: Happening) -> None:
+    def complete(self, one: Happening, run_id: str) -> None:
         tokens = [
             event.token
-            for event in self.world.events(_RUN)
+            for event in self.world.events(run_id)
             if isinstance(event, CallbackOpened) and event.path.split("/")[-1] == one.name
         ]
         if not tokens and self.fault is not None:
@@ -358,39 +416,48 @@ class _Trying:
             wanted = any(one.failure for one in self.trial.expectations)
             if not wanted:
                 self.wrong.append((self.trial.span, f"the run ends with {failure}"))
-        frame = self.frame(last, failure, elapsed)
+        result = last.value if failure is None else None
+        outcome = [result, failure and str(as_error(last.value)), span_of(elapsed)]
         for one in self.trial.expectations:
-            self.expect(one, frame, last, failure)
+            if one.test is None:
+                self.check_failure(one, last, failure)
+            elif one.when is None:
+                self.check(one, outcome, failure)
 
-    def frame(self, last: RunEnded, failure: str | None, elapsed: int) -> list[Any]:
-        cells = {event.path: event.value for event in self.events if isinstance(event, CellSet)}
-        children = [event.name for event in self.events if isinstance(event, ChildRequested)]
-        attempts = [name for name, _ in self.world.attempts_made]
-        return [
-            last.value if failure is None else None,
-            failure and str(as_error(last.value)),
-            span_of(elapsed),
-            *(cells.get(name) for name in self.trial.cells),
-            *((children + attempts).count(name) for name in self.trial.calls),
+    def frame(self, one: Expectation, outcome: list[Any]) -> list[Any]:
+        """Return what an expectation reads, as it is now."""
+        events = self.world.events(_RUN)
+        cells = {event.path: event.value for event in events if isinstance(event, CellSet)}
+        calls: list[tuple[str, Any]] = [*self.world.attempts_made]
+        calls += [
+            (event.name, event.input) for event in events if isinstance(event, ChildRequested)
         ]
+        frame = [*outcome, *(cells.get(name) for name in self.trial.cells)]
+        frame += [None] * (self.trial.slots - len(frame))
+        for count in one.counted:
+            made = (given for name, given in calls if name == count.name)
+            frame[count.slot - 1] = sum(self.selects(count.wanted, given) for given in made)
+        for slot, name in one.queries:
+            frame[slot - 1] = queries_of(self.ir)[name](cells)
+        return frame
 
-    def expect(
-        self, one: Expectation, frame: list[Any], last: RunEnded, failure: str | None
-    ) -> None:
-        if one.test is None:
-            ended = last.value[0] if failure is not None and isinstance(last.value, list) else None
-            if ended != one.failure or any(
-                as_error(last.value).details.get(name) != self.value(wanted)
-                for name, wanted in one.fields
-            ):
-                shown = "completes" if failure is None else f"ends with {failure}"
-                self.wrong.append((one.span, f"the run {shown}"))
-            return
+    def check_failure(self, one: Expectation, last: RunEnded, failure: str | None) -> None:
+        ended = last.value[0] if failure is not None and isinstance(last.value, list) else None
+        if ended != one.failure or any(
+            as_error(last.value).details.get(name) != self.value(wanted)
+            for name, wanted in one.fields
+        ):
+            shown = "completes" if failure is None else f"ends with {failure}"
+            self.wrong.append((one.span, f"the run {shown}"))
+
+    def check(self, one: Expectation, outcome: list[Any], failure: str | None = None) -> None:
+        assert one.test is not None
         try:
+            frame = self.frame(one, outcome)
             if self.value(one.test, frame):
                 return
             shown = self.sides(one.test, frame)
-        except (WorkflowFailed, TypeError, LookupError, AttributeError) as error:
+        except (WorkflowFailed, InvalidInput, TypeError, LookupError, AttributeError) as error:
             # A run that failed has no result to look into.
             shown = failure or f"{type(error).__name__}: {error}"
         self.wrong.append((one.span, shown))

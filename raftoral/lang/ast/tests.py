@@ -31,12 +31,13 @@ class Answer:
 
 @node
 class Mock:
-    """``mock name returns e times n``: what an activity or a child answers."""
+    """``mock name(args) returns e times n``: what an activity or a child answers, to calls with ``args``."""
 
     span: Span
     name: Ident
     answer: Answer
     times: int | None
+    args: tuple[Arg, ...] = ()
 
 
 @node
@@ -46,11 +47,12 @@ class MockTakes:
     span: Span
     name: Ident
     value: Expr
+    args: tuple[Arg, ...] = ()
 
 
 @node
 class SendSignal:
-    """``signal name(args)``, or ``update name(args)``."""
+    """``signal name(args)``, or ``update name(args)``; ``workflow.name`` is that of a child."""
 
     span: Span
     update: bool
@@ -81,7 +83,7 @@ class At:
 
     span: Span
     when: Expr
-    event: SendSignal | CompleteCallback | Happen
+    event: SendSignal | CompleteCallback | Happen | Expect
 
 
 @node

@@ -27,8 +27,9 @@ def arguments(
     span: Span,
     *,
     named: bool = False,
+    partial: bool = False,
 ) -> list[Node]:
-    """Return the IR of all arguments in the order of ``params``, defaults filled in."""
+    """Return the IR of all arguments in the order of ``params``, defaults filled in unless ``partial``."""
     names = list(params)
     given: dict[str, Node] = {}
     reports = len(c.diagnostics)
@@ -54,7 +55,7 @@ def arguments(
             c.error("RWF0120", f"`{name}` is given twice", arg.span, "again")
         declared = param.name.span if param.home is c.definitions else None
         given[name] = c.value(arg.value, param.type, f"`{name}` of {what}", declared)
-    if (
+    if not partial and (
         len(given) == len(args) or len(c.diagnostics) == reports
     ):  # Else a wrong one may be what is missing.
         _fill(c, given, params, what, span)

@@ -7,13 +7,14 @@ any stored unit.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftoral.lang import ast
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.check.functions import closed
-from raftoral.lang.diagnostics import did_you_mean
+from raftoral.lang.check.nodes import const
+from raftoral.lang.diagnostics import Meant, did_you_mean
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -33,11 +34,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftoral.lang.check.functions import Functions
-    from raftoral.lang.check.nodes import Node
+    from raftoral.lang.check.nodes import Node, Typed
     from raftoral.lang.check.workflows import Workflow
-    from raftoral.lang.definitions import Definitions, Function
+    from raftoral.lang.definitions import Definitions, Field, Function
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.source import Span
+
+Wanted: TypeAlias = "tuple[tuple[int, str, Node], ...]"
+"""The arguments that select calls: position, name and value of each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,16 @@ class Mocked:
     fails: bool
     value: Node
     times: int | None
+    wanted: Wanted = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Counted:
+    """``calls(name(args))``, and the slot that an expectation reads the number from."""
+
+    slot: int
+    name: str
+    wanted: Wanted
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +69,7 @@ class Happening:
     """What happens ``when``: ``what`` is signal, update, callback, crash or cancel.
 
     ``given`` maps the fields of a signal or update, or holds the one value that completes a
-    callback, which ``fails`` or not.
+    callback, which ``fails`` or not. ``child`` is the workflow that it is sent to, if not the tested one.
     """
 
     when: Node
@@ -63,16 +77,23 @@ class Happening:
     name: str = ""
     given: tuple[tuple[str, Node], ...] = ()
     fails: bool = False
+    child: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """What holds in the end: an expression, or the failure that the run ends with and some of its fields."""
+    """What holds ``when``, or in the end: an expression, or the run's failure and some of its fields.
+
+    ``counted`` and ``queries`` (slot and name) are what the expression reads besides the outcome.
+    """
 
     span: Span
     test: Node | None
     failure: str = ""
     fields: tuple[tuple[str, Node], ...] = ()
+    when: Node | None = None
+    counted: tuple[Counted, ...] = ()
+    queries: tuple[tuple[int, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +101,7 @@ class Trial:
     """One test of one version of a workflow.
 
     Expectations are expressions over a frame of ``result``, ``failure`` (a text, or none),
-    ``elapsed`` and the ``cells``, in that order behind the meter; ``calls`` are the names whose
-    number of attempts follows, in the order of their slots. Functions are named by their keys in
+    ``elapsed`` and the ``cells``, in that order behind the meter. Functions are named by their keys in
     the IR; ``numbers`` are their places in ``functions``.
     """
 
@@ -91,11 +111,10 @@ class Trial:
     version: int
     given: tuple[tuple[str, Node], ...]
     mocks: tuple[Mocked, ...]
-    takes: tuple[tuple[str, Node], ...]
+    takes: tuple[tuple[str, Node, Wanted], ...]
     happenings: tuple[Happening, ...]
     expectations: tuple[Expectation, ...]
     cells: tuple[str, ...]
-    calls: tuple[str, ...]
     slots: int
     called: tuple[tuple[Node, Function], ...]
     numbers: Mapping[tuple[str, str], int] = field(default_factory=dict)
@@ -129,7 +148,7 @@ def check_test(
         versions = ", ".join(str(w.node.version) for w in found)
         message = f"`{name.text}` is there in several versions: {versions}"
         diagnostics.error("RWF0203", message, name.span, "say which: `version n`")
-    return _Test(test, definitions, diagnostics, found[-1]).trial()
+    return _Test(test, definitions, diagnostics, found[-1], workflows).trial()
 
 
 class _Test(Expressions):
@@ -139,18 +158,19 @@ class _Test(Expressions):
         definitions: Definitions,
         diagnostics: Diagnostics,
         workflow: Workflow,
+        workflows: Sequence[Workflow],
     ) -> None:
         super().__init__(definitions, diagnostics, Scope(diagnostics, "a test"), pure="a test")
         self.test = test
         self.workflow = workflow
+        self.workflows = workflows
         self.shapes = workflow.shapes
         self.given: tuple[tuple[str, Node], ...] = ()
         self.mocks: list[Mocked] = []
-        self.takes: list[tuple[str, Node]] = []
+        self.takes: list[tuple[str, Node, Wanted]] = []
         self.happenings: list[Happening] = []
         self.expectations: list[Expectation] = []
-        self.counted: list[str] = []
-        self.outcome = Expressions(definitions, diagnostics, Scope(diagnostics, "a test"))
+        self.outcome = _Outcome(self)
 
     def trial(self) -> Trial:
         self.declare_outcome()
@@ -173,7 +193,6 @@ class _Test(Expressions):
             tuple(self.happenings),
             tuple(self.expectations),
             tuple(self.workflow.cells),
-            tuple(self.counted),
             max(len(self.scope.everything), len(self.outcome.scope.everything)),
             (*self.calls, *self.outcome.calls),
         )
@@ -203,18 +222,22 @@ class _Test(Expressions):
         match step:
             case ast.Given(span, args):
                 self.given = self.pairs(args, self.workflow.inputs, "the input of the run", span)
-            case ast.Mock(_, name, answer, times):
-                fails, value = self.answer(answer, self.mocked(name))
-                self.mocks.append(Mocked(self.plain(name), fails, value, times))
-            case ast.MockTakes(_, name, value):
-                self.mocked(name)
+            case ast.Mock(_, name, answer, times, args):
+                result, wanted = self.mocked(name, args)
+                fails, value = self.answer(answer, result)
+                self.mocks.append(Mocked(self.plain(name), fails, value, times, wanted))
+            case ast.MockTakes(_, name, value, args):
+                _, wanted = self.mocked(name, args)
                 took = self.value(value, DURATION, "how long it takes")
-                self.takes.append((self.plain(name), took))
+                self.takes.append((self.plain(name), took, wanted))
             case ast.At(_, when, event):
                 moment = self.value(when, DURATION, "when it happens, from the start")
-                self.happenings.append(self.happening(moment, event))
-            case ast.Expect(span, value):
-                self.expectations.append(Expectation(span, self.expected(value)))
+                if isinstance(event, ast.Expect):
+                    self.expectations.append(self.outcome.expectation(step.span, event, moment))
+                else:
+                    self.happenings.append(self.happening(moment, event))
+            case ast.Expect(span):
+                self.expectations.append(self.outcome.expectation(span, step, None))
             case ast.ExpectFailure(span, name, args):
                 failure = self.definitions.error_name(name) or ""
                 fields = self.error_fields(name, args, span) if failure and args else ()
@@ -240,21 +263,26 @@ class _Test(Expressions):
                 return str(one.name.text)
         return name.text
 
-    def mocked(self, name: ast.Ident) -> Type:
-        """Return what an activity or a child results in."""
-        activity = self.definitions.find("activities", name.text)
-        if activity is not None:
-            kind: Type = activity.result
-            return kind
-        children = self.definitions.find("children", name.text)
-        if children:
-            result: Type = children[-1].result
-            return result
+    def mocked(self, name: ast.Ident, args: Sequence[ast.Arg]) -> tuple[Type, Wanted]:
+        """Return what an activity or a child results in, and the arguments that select its calls."""
+        children = self.definitions.find("children", name.text) or [None]
+        found = self.definitions.find("activities", name.text) or children[-1]
+        if found is not None:
+            return found.result, self.wanted(args, found.params, name)
         known = [*self.definitions.names("activities"), *self.definitions.names("children")]
         label = did_you_mean(name.text, known, "not declared")
         message = f"there is no activity or workflow `{name.text}`"
         self.error("RWF0203", message, name.span, label)
-        return UNKNOWN
+        return UNKNOWN, ()
+
+    def wanted(self, args: Sequence[ast.Arg], params: dict[str, Field], of: ast.Ident) -> Wanted:
+        """Return the arguments that are given; the others may have any value."""
+        places = {name: place for place, name in enumerate(params)}
+        given = {arg.name.text if arg.name else place for place, arg in enumerate(args)}
+        values = arguments(self, args, params, f"`{of.text}`", of.span, partial=True)
+        return tuple(
+            (place, name, values[place]) for name, place in places.items() if given & {name, place}
+        )
 
     def answer(self, node: ast.Answer, kind: Type) -> tuple[bool, Node]:
         if not node.fails:
@@ -277,59 +305,97 @@ class _Test(Expressions):
         match event:
             case ast.Happen(_, what):
                 return Happening(when, what)
-            case ast.SendSignal(span, update, name, args):
+            case ast.SendSignal(span, update, path, args):
                 word = "update" if update else "signal"
-                shape = self.shapes.get(f"{word} {name.text}")
+                receiver, child, name = self.receiver(path)
+                if receiver is None:
+                    return Happening(when, word, name.text)
+                shape = receiver.shapes.get(f"{word} {name.text}")
                 if shape is None:
-                    known = [k[7:] for k in self.shapes if k.startswith(f"{word} ")]
-                    label = did_you_mean(name.text, known, "not declared")
-                    message = f"the workflow has no {word} `{name.text}`"
-                    self.error("RWF0203", message, name.span, label)
+                    self.no_mailbox(word, name, receiver)
                     return Happening(when, word, name.text)
                 given = self.pairs(args, shape.fields, f"{word} {name.text}", span)
-                return Happening(when, word, name.text, given)
-            case ast.CompleteCallback(_, name, answer):
-                kind = self.callback(name)
+                return Happening(when, word, name.text, given, child=child)
+            case ast.CompleteCallback(_, path, answer):
+                receiver, child, name = self.receiver(path)
+                kind = UNKNOWN if receiver is None else self.callback(name, receiver)
                 fails, value = self.answer(answer, kind)
-                return Happening(when, "callback", name.text, (("", value),), fails)
+                return Happening(when, "callback", name.text, (("", value),), fails, child)
 
-    def callback(self, name: ast.Ident) -> Type:
-        for variable in self.workflow.scope.everything:
+    def receiver(self, path: ast.Ident) -> tuple[Workflow | None, str, ast.Ident]:
+        """Return the workflow that ``child.name`` is sent to (None after a report), and both parts."""
+        child, _, last = path.text.rpartition(".")
+        name = ast.Ident(path.span._replace(start=path.span.end - len(last)), last)
+        if not child:
+            return self.workflow, child, name
+        found = [one for one in self.workflows if one.node.name.text == child]
+        called = [one for one in found if (child, one.node.version) in self.workflow.children]
+        if not found:
+            known = [one.node.name.text for one in self.workflows]
+            label = did_you_mean(child, known, "only a child with a block in this file runs")
+            at = path.span._replace(end=path.span.start + len(child))
+            self.error("RWF0203", f"there is no workflow `{child}` that runs here", at, label)
+            return None, child, name
+        return (called or found)[-1], child, name
+
+    def no_mailbox(self, word: str, name: ast.Ident, receiver: Workflow) -> None:
+        """Report a signal or an update that its receiver does not declare."""
+        known = [key[7:] for key in receiver.shapes if key.startswith(f"{word} ")]
+        label = did_you_mean(name.text, known, "not declared")
+        for other in self.workflows if receiver is self.workflow else ():
+            if f"{word} {name.text}" in other.shapes:
+                label = Meant(f"{other.node.name.text}.{name.text}")
+        self.error("RWF0203", f"the workflow has no {word} `{name.text}`", name.span, label)
+
+    def callback(self, name: ast.Ident, receiver: Workflow) -> Type:
+        for variable in receiver.scope.everything:
             if variable.name.text == name.text and isinstance(variable.type, CallbackType):
                 return variable.type.item
         self.error("RWF0203", f"the workflow has no callback `{name.text}`", name.span)
         return UNKNOWN
 
-    # -------------------------------------------------------------- expectations
-    def expected(self, node: ast.Expr) -> Node:
-        """Return the IR of an expectation; `calls(name)` is how often something was attempted."""
-        prepared = self.count_calls(node)
-        return self.outcome.value(prepared, BOOL, "what is expected")
 
-    def count_calls(self, node: ast.Expr) -> ast.Expr:
+class _Outcome(Expressions):
+    """Checks expectations, which may also read `calls(...)` and the queries of the workflow."""
+
+    def __init__(self, test: _Test) -> None:
+        super().__init__(test.definitions, test.diagnostics, Scope(test.diagnostics, "a test"))
+        self.test = test
+        self.kinds = {name: kind for name, kind, _, _ in test.workflow.queries}
+        self.is_early = False
+        self.counted: list[Counted] = []
+        self.queries: list[tuple[int, str]] = []
+
+    def expectation(self, span: Span, node: ast.Expect, when: Node | None) -> Expectation:
+        self.is_early, self.counted, self.queries = when is not None, [], []
+        ir = self.value(node.value, BOOL, "what is expected")
+        return Expectation(span, ir, "", (), when, tuple(self.counted), tuple(self.queries))
+
+    def _expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
         match node:
             case ast.Call(span, ast.Name(_, "calls"), args):
-                return self.counter(span, args)
-            case ast.Binary(span, operator, left, right):
-                return ast.Binary(span, operator, self.count_calls(left), self.count_calls(right))
-            case ast.Unary(span, operator, operand):
-                return ast.Unary(span, operator, self.count_calls(operand))
+                return INT, self.counter(span, args)
+            case ast.Name(span, "result" | "failure" as name) if self.is_early:
+                label = "expect it without `at`"
+                return self.error("RWF0202", f"`{name}` is known only in the end", span, label)
+            case ast.Name(_, name) if name in self.kinds and self.scope.find(name) is None:
+                self.queries.append((self.scope.hidden(self.kinds[name]), name))
+                return self.kinds[name], ["local", self.queries[-1][0]]
             case _:
-                return node
+                return super()._expr(node, wanted)
 
-    def counter(self, span: Span, args: tuple[ast.Arg, ...]) -> ast.Expr:
-        name = _dotted(args[0].value) if len(args) == 1 else None
-        if name is None:
+    def counter(self, span: Span, args: tuple[ast.Arg, ...]) -> Node:
+        called, given = args[0].value if len(args) == 1 else None, ()
+        if isinstance(called, ast.Call):
+            called, given = called.callee, called.args  # type: ignore[assignment]
+        if called is None or (name := _dotted(called)) is None:
             message = "`calls` takes the name of an activity or a workflow"
             self.error("RWF0204", message, span, "such as `calls(payments.charge)`")
-            return ast.Literal(span, 0)
-        self.mocked(ast.Ident(args[0].span, name))
-        plain = self.plain(ast.Ident(args[0].span, name))
-        key = f"calls {plain}"
-        if self.outcome.scope.find(key) is None:
-            self.counted.append(plain)
-            self.outcome.scope.declare(ast.Ident(span, key), INT, "input").used = True
-        return ast.Name(span, key)
+            return const(0)
+        ident = ast.Ident(called.span, name)
+        _, wanted = self.test.mocked(ident, given)
+        self.counted.append(Counted(self.scope.hidden(INT), self.test.plain(ident), wanted))
+        return ["local", self.counted[-1].slot]
 
 
 def _dotted(node: ast.Expr) -> str | None:

@@ -143,11 +143,11 @@ class Definitions(Statements):
         return ast.Given(span(c[0], c[-1]), c[2])
 
     def mock(self, c: list[Any]) -> ast.Mock:
-        times = None if c[4] is None else literals.whole(c[4])
-        return ast.Mock(span(c[0], last(c)), c[1], c[2], times)
+        times = None if c[7] is None else literals.whole(c[7])
+        return ast.Mock(span(c[0], last(c)), c[1], c[5], times, c[3] or ())
 
     def mock_takes(self, c: list[Any]) -> ast.MockTakes:
-        return ast.MockTakes(span(c[0], c[3]), c[1], c[3])
+        return ast.MockTakes(span(c[0], c[6]), c[1], c[6], c[3] or ())
 
     def outcome(self, c: list[Any]) -> ast.Answer:
         return ast.Answer(span(c[0], c[1]), c[0].value == "fails", c[1])
@@ -156,13 +156,13 @@ class Definitions(Statements):
         return ast.At(span(c[0], c[2]), c[1], c[2])
 
     def signal_event(self, c: list[Any]) -> ast.SendSignal:
-        return ast.SendSignal(span(c[0], c[-1]), False, ident(c[1]), c[3])
+        return ast.SendSignal(span(c[0], c[-1]), False, c[1], c[3])
 
     def update_event(self, c: list[Any]) -> ast.SendSignal:
-        return ast.SendSignal(span(c[0], c[-1]), True, ident(c[1]), c[3])
+        return ast.SendSignal(span(c[0], c[-1]), True, c[1], c[3])
 
     def callback_event(self, c: list[Any]) -> ast.CompleteCallback:
-        return ast.CompleteCallback(span(c[0], c[2]), ident(c[1]), c[2])
+        return ast.CompleteCallback(span(c[0], c[2]), c[1], c[2])
 
     def plain_event(self, c: list[Any]) -> ast.Happen:
         return ast.Happen(at(c[0]), c[0].value)
