@@ -28,10 +28,13 @@ from raftoral.cli.options import (
 from raftoral.replay.wording import fields_text
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import AttemptView, RunView
+    from raftoral.runtime.views import AttemptView, HistoryView, RunView
 
 STATUSES = ("running", "paused", "parked", "completed", "failed", "cancelled", "terminated")
+CHILDREN_SHOWN, CHILDREN_DEPTH = 10, 4
 POLICIES = ("join", "reject", "retry_failed")
 
 
@@ -247,6 +250,9 @@ def show(
     """Show one run: its status, owner, result or error."""
     with client(node) as http:
         view = http.show(run_id)
+        children = (
+            [] if as_json or view.unconfirmed else [*_children(http, view.id, CHILDREN_DEPTH)]
+        )
     from raftoral.cli import render
     from raftoral.runtime.why import why
 
@@ -286,11 +292,42 @@ def show(
             lines.append(("details", render.json_text(view.error.details)))
         if view.error.traceback:
             lines.append(("traceback", view.error.traceback))
+    if children:
+        lines.append(("children", "\n".join(children)))
     traced = [each for each in view.attempts if each.traceback][:1]
     lines += [
         ("traceback", f"of the last attempt of {each.path}\n{each.traceback}") for each in traced
     ]
     render.facts(lines)
+
+
+def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
+    """Yield the runs below one as an indented tree. Completed ones are left out first, and are not expanded."""
+    from raftoral.errors import RaftoralError
+    from raftoral.replay.history import ChildEnded, decode, is_kind
+    from raftoral.runtime.history.rhx import requests
+    from raftoral.runtime.why import why
+
+    try:
+        view = http.history(run_id)
+        ends: list[Any] = [decode(data) for data in view.events if is_kind(data, ChildEnded)]
+        asked = [*requests(view)]
+    except RaftoralError:
+        return  # The history has expired, or this token may not read it.
+    fine = {each.path: each.ok for each in ends}
+    asked.sort(key=lambda each: (False, None, True).index(fine.get(each.path)))
+    for each in asked[:CHILDREN_SHOWN]:
+        try:
+            child = http.show(each.id)
+        except RaftoralError as error:
+            yield f"{each.id}  {each.name}  {error}"
+            continue
+        reason = why(child, time.time_ns() // 10**6).line
+        yield f"{child.id}  {child.name}@{child.version}  {child.status}  {reason}"
+        if depth > 1 and child.status != "completed":
+            yield from (f"  {line}" for line in _children(http, child.id, depth - 1))
+    if len(asked) > CHILDREN_SHOWN:
+        yield f"and {len(asked) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
 
 
 def _ways_on(run_id: str) -> str:
@@ -299,6 +336,18 @@ def _ways_on(run_id: str) -> str:
         "`raftoral amend FILE` corrects its code; "
         f"`raftoral resume {run_id}` tries again; `raftoral cancel {run_id}` undoes it"
     )
+
+
+def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
+    """Return the history of a child, unless it has not started or is no longer kept."""
+    from raftoral.client.clients import history_json, history_of
+    from raftoral.errors import ResultExpired, UnknownRun
+
+    try:
+        return history_of(history_json(http, run_id, local=local, generation=None))
+    except (UnknownRun, ResultExpired) as error:
+        tell(f"the export lacks the child {run_id}: {error}")
+        return None
 
 
 def history(
@@ -337,10 +386,14 @@ def history(
         return
     with client(node) as http:
         body = history_json(http, run_id, local=local, generation=generation)
+        view = history_of(body)
+        if export is not None:
+            from raftoral.runtime.history.rhx import with_children
+
+            view = with_children(view, lambda child: _kept_history(http, child, local=local))
     if as_json and export is None:
         render.json(body)
         return
-    view = history_of(body)
     if export is not None:
         from raftoral.runtime.history.rhx import write_rhx
 
@@ -348,7 +401,9 @@ def history(
             export.write_bytes(write_rhx(view))
         except OSError as error:
             fail(f"cannot write {export}: {error.strerror}")
-        print(f"{len(view.events)} events of run {view.run_id} written to {export}")
+        below = len(getattr(view, "below", ()))
+        also = f", with the histories of {below:,} runs below it" * bool(below)
+        print(f"{len(view.events)} events of run {view.run_id} written to {export}{also}")
         return
     render.table(
         ("#", "time", "event"),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from contextlib import suppress
+from copy import copy
 from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,14 +17,14 @@ from raftoral.lang import imports, types
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.check.expressions import Expressions
-from raftoral.lang.check.functions import closed
+from raftoral.lang.check.functions import closed, order_of
 from raftoral.lang.check.nodes import numbered
 from raftoral.lang.check.program import Program
 from raftoral.lang.check.units import types_of
 from raftoral.lang.diagnostics import Diagnostics, Enough
 from raftoral.lang.evaluate.effects import Waiting
 from raftoral.lang.evaluate.expressions import Around
-from raftoral.lang.evaluate.frames import Meter, Sound
+from raftoral.lang.evaluate.frames import Meter, Shared, Sound
 from raftoral.lang.evaluate.program import Compiler
 from raftoral.lang.parse import parse, parse_expression
 from raftoral.lang.render import render_all
@@ -34,9 +35,12 @@ from raftoral.replay.text import text_of
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from raftoral.lang.check.body import Body
+    from raftoral.lang.check.functions import Compiled
     from raftoral.lang.compile import Load
     from raftoral.lang.definitions import Field
     from raftoral.lang.evaluate.frames import Frame, Pure
+    from raftoral.lang.ir import Unit
     from raftoral.lang.scope import Variable
     from raftoral.lang.types import Type
 
@@ -48,63 +52,116 @@ class Typed(NamedTuple):
     type: Type = types.JSON
 
 
+class InFunction(NamedTuple):
+    """The frame of a call of a `fn` that stands at the statement with the number ``at``."""
+
+    frame: Frame
+    function: Compiled
+    at: int
+
+
 class Inspector:
     """One workflow of a text: that version, or else the newest. The lines of `unit` are those of this very text.
 
+    Without a name it is any workflow; a text that has none gets an empty one, so that expressions can be evaluated.
     Raises `UsageError` if the text does not compile, or has no such workflow.
     """
 
-    def __init__(self, source: Source, load: Load | None, name: str, version: int) -> None:
+    def __init__(self, source: Source, load: Load | None, name: str = "", version: int = 0) -> None:
         self.source, files = imports.split(source.clean())
-        self._program = Program(lambda path: files.get(path) or (load(path) if load else None))
-        diagnostics = Diagnostics()
-        with suppress(Enough):
-            if (tree := parse(self.source, diagnostics)) is not None:
-                self._program.check(tree, self.source, diagnostics)
-        if diagnostics.has_errors:
-            report = render_all(diagnostics.all(), self.source).rstrip()
-            raise UsageError(f"{source.path} does not compile\n{report}")
-        units = self._program.units
-        named = [unit for unit in units if unit.name == name]
-        if not named:
-            known = ", ".join(unit.name for unit in units) or "none"
-            raise UsageError(f"{source.path} has no workflow {name}; it has {known}")
-        self.unit = max(named, key=lambda unit: (unit.version == version, unit.version))
-        self.workflow = self._program.workflows[units.index(self.unit)]
+
+        def find(path: str) -> Source | None:
+            return files.get(path) or (load(path) if load else None)
+
+        self._program = _checked(self.source, find)
+        self.units = self._program.units
+        """All workflows of the text."""
+        if not self.units and not name:
+            self._program = _checked(Source(source.path, self.source.text + _EMPTY), find)
         self.imported = self._program.sources
+        named = [unit for unit in self._program.units if name in ("", unit.name)]
+        if not named:
+            known = ", ".join(unit.name for unit in self.units) or "none"
+            raise UsageError(f"{source.path} has no workflow {name}; it has {known}")
+        self._choose(max(named, key=lambda unit: (unit.version == version, unit.version)))
+
+    def _choose(self, unit: Unit) -> None:
+        self.unit = unit
+        self.workflow = self._program.workflows[self._program.units.index(unit)]
         self._definitions = self.workflow.definitions
-        self._visible: dict[int, list[Variable]] = {}
+        self._visible: dict[tuple[int, int], list[Variable]] = {}
         self._compiled: dict[object, tuple[Pure, Type, int] | str] = {}
 
-    # -------------------------------------------------------------- expressions
-    def _in_sight(self, at: int) -> list[Variable]:
-        if at not in self._visible:
-            declared = self.workflow.scope.everything
-            self._visible[at] = [
-                v for v in declared if 0 <= v.first <= at <= v.last and v.name.text != "_"
-            ]
-        return self._visible[at]
+    def of(self, unit: Unit) -> Inspector:
+        """Return the inspector of another one of `units`."""
+        other = copy(self)
+        other._choose(unit)  # noqa: SLF001
+        return other
 
-    def variables(self, frame: Frame) -> dict[str, Typed]:
+    def functions(self) -> list[tuple[Compiled, Source]]:
+        """Return the functions of `unit` in its order, each with the text that defines it."""
+        functions = self._program.functions
+        found = (
+            functions[key] for key in order_of([f.key for _, f in self.workflow.calls], functions)
+        )
+        return [
+            (
+                one,
+                self.source
+                if one.function.home is self._definitions
+                else self.imported[one.function.home.path],
+            )
+            for one in found
+        ]
+
+    # -------------------------------------------------------------- expressions
+    def outside(self) -> Frame:
+        """Return a frame in which no variable is in sight."""
+        return [Meter(self.unit.fuel, Shared({}))]
+
+    def _place(self, scope: Frame | InFunction) -> tuple[Frame, Body, int]:
+        if isinstance(scope, InFunction):
+            return scope.frame, scope.function.checked, scope.at
+        return scope, self.workflow, scope[0].at
+
+    def _in_sight(self, body: Body, at: int) -> list[Variable]:
+        if (key := (id(body), at)) not in self._visible:
+            self._visible[key] = [
+                v
+                for v in body.scope.everything
+                if (
+                    0 <= v.first <= at <= v.last
+                    or (v.role == "input" and body is not self.workflow)
+                )
+                and v.name.text != "_"
+            ]
+        return self._visible[key]
+
+    def variables(self, scope: Frame | InFunction) -> dict[str, Typed]:
         """Return the variables that are in sight at the statement where a frame stands."""
+        frame, body, at = self._place(scope)
         return {
             v.name.text: Typed(
                 frame[v.slot].value if v.role == "checkpoint" else frame[v.slot], v.type
             )
-            for v in self._in_sight(frame[0].at)
+            for v in self._in_sight(body, at)
         }
 
-    def evaluate(self, text: str, frame: Frame, wanted: Type | None = None) -> Typed:
+    def evaluate(self, text: str, scope: Frame | InFunction, wanted: Type | None = None) -> Typed:
         """Return the value of an expression, which must fit ``wanted``; the frame stays as it is.
 
         An optional variable that has a value here needs no `?.`. Raises `UsageError` for a mistake in the text, and
         `WorkflowFailed` if the expression fails.
         """
-        values = [each.value for each in self.variables(frame).values()]
-        key = text, frame[0].at, wanted, tuple(value is not None for value in values)
+        frame, body, at = self._place(scope)
+        values = [each.value for each in self.variables(scope).values()]
+        present = tuple(value is not None for value in values)
+        key = text, id(body), at, wanted, present
         if key not in self._compiled:
-            made = self._compile(*key[:3], (False,) * len(values))
-            self._compiled[key] = self._compile(*key) if isinstance(made, str) else made
+            made = self._compile(text, body, at, wanted, (False,) * len(values))
+            if isinstance(made, str):
+                made = self._compile(text, body, at, wanted, present)
+            self._compiled[key] = made
         found = self._compiled[key]
         if isinstance(found, str):
             raise UsageError(found)
@@ -114,13 +171,13 @@ class Inspector:
             return Typed(run([meter, *values, *[None] * slots]), kind)
 
     def _compile(
-        self, text: str, at: int, wanted: Type | None, present: tuple[bool, ...]
+        self, text: str, body: Body, at: int, wanted: Type | None, present: tuple[bool, ...]
     ) -> tuple[Pure, Type, int] | str:
         """Return closure, type and number of slots of an expression, or its first mistake."""
-        diagnostics = self._definitions.diagnostics = Diagnostics()
-        checker = Expressions(self._definitions, diagnostics, Scope(diagnostics, "this frame"))
+        diagnostics = body.definitions.diagnostics = Diagnostics()
+        checker = Expressions(body.definitions, diagnostics, Scope(diagnostics, "this frame"))
         checker.shapes, checker.own = self.workflow.shapes, self.workflow.own
-        for v, is_present in zip(self._in_sight(at), present, strict=True):
+        for v, is_present in zip(self._in_sight(body, at), present, strict=True):
             checker.scope.declare(v.name, types.required(v.type) if is_present else v.type, "input")
         with suppress(Enough):
             if (tree := parse_expression(Source("", text), diagnostics)) is not None:
@@ -211,6 +268,20 @@ class Inspector:
             if name in getattr(other, table):
                 return f"{alias}.{name}"
         return name
+
+
+_EMPTY = '\nworkflow no.workflow version 1 () { log "" }\n'
+
+
+def _checked(source: Source, load: Load) -> Program:
+    program, diagnostics = Program(load), Diagnostics()
+    with suppress(Enough):
+        if (tree := parse(source, diagnostics)) is not None:
+            program.check(tree, source, diagnostics)
+    if diagnostics.has_errors:
+        report = render_all(diagnostics.all(), source).rstrip()
+        raise UsageError(f"{source.path} does not compile\n{report}")
+    return program
 
 
 def _simple(value: object) -> str:

@@ -33,6 +33,8 @@ class Compiled:
     calls: list[tuple[Node, Function]]
     decoded: list[Type]
     height: int
+    checked: Body
+    """What the checker knows of it: variables and places, for a debugger."""
 
 
 Functions: TypeAlias = "dict[tuple[str, str], Compiled]"
@@ -71,6 +73,7 @@ def check_function(
         body.calls,
         body.decoded,
         height,
+        body,
     )
 
 

@@ -6,7 +6,7 @@ The ways of a statement are numbered as `lang.branches` lists them.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
     from raftoral.lang.evaluate.frames import Flow, Frame, Pure, Steps
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 @dataclass(slots=True)
 class Notes:
     """The numbers of the statements that were reached, and the ways that were taken from them."""
+
+    counts_ways: ClassVar[bool] = True
 
     reached: set[int] = field(default_factory=set)
     taken: set[tuple[int, int]] = field(default_factory=set)
@@ -27,6 +29,14 @@ class Notes:
             return run(f)
 
         return noting, accept
+
+    def function(self, index: int) -> Notes | None:
+        """Return the notes for the statements of one of the unit's functions, if they are wanted."""
+        return None
+
+    def called(self, body: Pure) -> Pure:
+        """Return what runs the body of the function that these notes are for."""
+        return body
 
 
 class Noting:
@@ -75,7 +85,7 @@ class Noting:
 
     def before(self, test: Pure, run: Any) -> Any:
         """Return the closure of a loop, which notes what its condition is before the first turn."""
-        if self._notes is None:
+        if self._notes is None or not self._notes.counts_ways:
             return run
         first = self.either(test)
 

@@ -67,12 +67,15 @@ class Compiler:
 
     def functions_of(self, functions: Node) -> None:
         """Compile functions, each behind those that it calls, for what is compiled afterwards."""
-        for _, slots, body in functions:
+        own = self.notes
+        for index, (_, slots, body) in enumerate(functions):
             function = Function(slots)
+            self.notes, self.number = None if own is None else own.function(index), 0
             kind, run = self.block(body, count=False)
             assert kind == PURE, "decode admits no effect in a function"
-            function.body = run
+            function.body = run if self.notes is None else self.notes.called(run)
             self.around.functions.append(function)
+        self.notes = own
 
     def expr(self, node: Node) -> Pure:
         """Return the closure of an expression."""
@@ -92,7 +95,7 @@ class Compiler:
         for statement in block:
             number = self.number
             self.number += 1
-            self.noting = noting = Noting(self.notes if count else None, number)
+            self.noting = noting = Noting(self.notes, number)
             kind, run, accept = self.statement(statement, count=count)
             steps.append((kind, number, *noting.reached(run, accept)))
         if any(kind != PURE for kind, *_ in steps):
