@@ -24,6 +24,7 @@ try:
     from opentelemetry.context import Context
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits, TracerProvider
+    from opentelemetry.sdk.trace.sampling import Decision
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 except ImportError:
     raise UsageError("tracing needs OpenTelemetry: pip install 'raftoral[otel]'") from None
@@ -55,7 +56,8 @@ class Tracing(Interceptor):
 
     def _sampled(self, ids: trace.SpanContext) -> trace.SpanContext:
         """Return ``ids`` with the sampler's decision. That depends on the trace id alone, so all nodes agree."""
-        if self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name).decision.is_sampled():
+        result = self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name)
+        if result.decision is Decision.RECORD_AND_SAMPLE:
             return ids
         return trace.SpanContext(ids.trace_id, ids.span_id, is_remote=True)
 
