@@ -7,6 +7,7 @@ import hmac
 import json
 import os
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -49,6 +50,7 @@ class KeyRing:
     def __init__(self, path: str | Path) -> None:
         self._path = Path(path)
         self._seen: tuple[int, ...] = ()
+        self._keyed: dict[bytes, hmac.HMAC] = {}
         self._digest_key, self._keys = _read(self._path)
 
     async def encode(self, data: bytes) -> bytes:
@@ -64,6 +66,10 @@ class KeyRing:
         """Return the ids of the keys that are in the file now, the oldest first; `CodecFailed` if it is unusable."""
         self._refresh()
         return [*self._keys]
+
+    def has(self, key: bytes) -> bool:
+        """Return whether a key was in the file when that was last read."""
+        return key in self._keys
 
     def encrypt(self, key: bytes, data: bytes) -> bytes:
         """Return ``data`` encrypted with a key that `ids` has just returned."""
@@ -88,13 +94,19 @@ class KeyRing:
 
     def digest(self, data: bytes) -> bytes:
         """Return the HMAC-SHA256 of ``data``, by a key that a rotation keeps."""
-        return hmac.digest(self._digest_key, data, "sha256")
+        return self._hmac(self._digest_key, data)
 
     def _cipher(self, head: bytes) -> AESGCM:
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
         # A key for each value: with random nonces one key may encrypt only 2**32 (NIST SP 800-38D, 8.3).
-        return AESGCM(hmac.digest(self._keys[head[:ID_BYTES]], head[:-NONCE_BYTES], "sha256"))
+        return _aes_gcm()(self._hmac(self._keys[head[:ID_BYTES]], head[:-NONCE_BYTES]))
+
+    def _hmac(self, key: bytes, data: bytes) -> bytes:
+        # `hmac.digest` sets the key up again and releases the GIL, which costs more than a small value does.
+        if key not in self._keyed:
+            self._keyed[key] = hmac.new(key, digestmod="sha256")
+        mac = self._keyed[key].copy()
+        mac.update(data)
+        return mac.digest()
 
     def _refresh(self) -> None:
         try:
@@ -108,6 +120,13 @@ class KeyRing:
         if digest_key != self._digest_key:
             raise CodecFailed(f"{self._path} holds another key ring now; put the right one back")
         self._seen, self._keys = seen, keys
+
+
+@cache
+def _aes_gcm() -> type[AESGCM]:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Late: it is slow to load.
+
+    return AESGCM
 
 
 def create_ring(path: Path) -> None:

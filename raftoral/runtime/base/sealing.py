@@ -10,7 +10,9 @@ import asyncio
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from copy import copy
 from dataclasses import replace
+from functools import cache
 from hashlib import sha256
 from hmac import compare_digest
 from typing import TYPE_CHECKING, Any, Final
@@ -50,11 +52,19 @@ _FIELDS: Final = frozenset({"input", "value", "error", "details", "text", "answe
 class Sealer:
     """A codec at work. Whatever goes wrong in it is a `CodecFailed`."""
 
-    def __init__(self, codec: Codec, plain_cells: Collection[str] = ()) -> None:
+    def __init__(
+        self, codec: Codec, plain_cells: Collection[str] = (), *, may_wait: bool = True
+    ) -> None:
+        """A codec that never waits needs no timeout, and no task."""
         self._codec = codec
+        self._through = _through if may_wait else _locally
         self.plain_cells = plain_cells
         self.mark = self._digest(b"raftoral")
         """The same on all nodes that have the same keys."""
+        self.immediate = None if may_wait else copy(self)
+        """A sealer whose coroutines end without a loop, for a few values at a time."""
+        if self.immediate is not None:
+            self.immediate._through = _at_once  # noqa: SLF001
 
     def _digest(self, data: bytes) -> bytes:
         digest = self._codec.digest(bare(data) if is_tagged(data) else data)[:DIGEST_BYTES]
@@ -68,8 +78,10 @@ class Sealer:
 
     async def seal(self, value: object) -> Sealed:
         """Return a value as it is stored."""
-        data = pack(value, floats=True, bytes_max=sys.maxsize)
-        return Sealed(self._digest(data), await _through(self._codec.encode, data))
+        return await self._seal_packed(pack(value, floats=True, bytes_max=sys.maxsize))
+
+    async def _seal_packed(self, data: bytes) -> Sealed:
+        return Sealed(self._digest(data), await self._through(self._codec.encode, data))
 
     async def seal_failure(self, failure: Any) -> list[Any]:
         """Return a failure as it is stored: its name stays readable, and what a retry goes by."""
@@ -87,7 +99,7 @@ class Sealer:
         sealed = sealed_in(value)
         if sealed is None:
             return value
-        data = await _through(self._codec.decode, sealed.data)
+        data = await self._through(self._codec.decode, sealed.data)
         if not compare_digest(self._digest(data), sealed.digest):
             raise CodecFailed("the codec has decoded another value than was stored")
         return unpack_trusted(data)
@@ -100,13 +112,14 @@ class Sealer:
                 return data
             case _:
                 pass
-        fields, failure = event._asdict(), _failure_field(event)
-        for name, value in fields.items():
+        fields: list[Any] = [*event]
+        failure = _failure_field(event)
+        for at, name in _sealed_fields(type(event)):
             if name == "call":
-                fields[name] = pack(await self.seal(unpack_trusted(value)))
-            elif name in _FIELDS:
-                fields[name] = await (self.seal_failure if name == failure else self.seal)(value)
-        return history.encode(type(event)(**fields))
+                fields[at] = pack(await self._seal_packed(fields[at]))
+            else:
+                fields[at] = await (self.seal_failure if name == failure else self.seal)(fields[at])
+        return history.encode(type(event)(*fields))
 
     async def open_event(self, data: bytes) -> bytes:
         """Return the plain form of a stored event."""
@@ -126,6 +139,11 @@ class Sealer:
         return [history.without_secrets(await self.open_event(data)) for data in events]
 
 
+@cache
+def _sealed_fields(kind: type[history.Event]) -> list[tuple[int, str]]:
+    return [each for each in enumerate(kind._fields) if each[1] in ("call", *_FIELDS)]
+
+
 def _failure_field(event: history.Event) -> str:
     if isinstance(event, history.AttemptFailed):
         return "error"
@@ -135,10 +153,21 @@ def _failure_field(event: history.Event) -> str:
 
 
 async def _through(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
-    await asyncio.sleep(0)  # A long history must not hold up heartbeats.
-    try:
+    async def in_time(data: bytes) -> bytes:
         async with asyncio.timeout(CODEC_S):
-            return bytes(await change(data))
+            return await change(data)
+
+    return await _locally(in_time, data)
+
+
+async def _locally(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+    await asyncio.sleep(0)  # A long history must not hold up heartbeats.
+    return await _at_once(change, data)
+
+
+async def _at_once(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+    try:
+        return bytes(await change(data))
     except CodecFailed:
         raise
     except Exception as error:

@@ -47,7 +47,8 @@ class Keys:
         if type(codec) is KeyRing:
             self._ring = codec
             codec = _SharedRing(codec, self)
-        self._routing.encryption.use(Sealer(codec, plain_cells))
+        may_wait = not isinstance(codec, _SharedRing)
+        self._routing.encryption.use(Sealer(codec, plain_cells, may_wait=may_wait))
 
     def choose(self, ring: KeyRing) -> bytes:
         """Return the id of the key to encrypt with: the newest active one, preferably one that no node lacks."""
@@ -117,10 +118,15 @@ class _SharedRing:
 
     def __init__(self, ring: KeyRing, chooser: Keys) -> None:
         self._ring, self._chooser = ring, chooser
+        self._key = b""
+        """The key for this turn of the loop: choosing looks at the file."""
 
     async def encode(self, data: bytes) -> bytes:
         """Return ``data`` encrypted."""
-        return self._ring.encrypt(self._chooser.choose(self._ring), data)
+        if not self._key or not self._ring.has(self._key):
+            self._key = self._chooser.choose(self._ring)
+            asyncio.get_running_loop().call_soon(setattr, self, "_key", b"")
+        return self._ring.encrypt(self._key, data)
 
     async def decode(self, data: bytes) -> bytes:
         """Return ``data`` decrypted."""

@@ -7,6 +7,7 @@ leave, and how the settlements of many runs share an entry.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from asyncio import Future
 from dataclasses import dataclass, field, replace
@@ -133,7 +134,8 @@ class Driver:
         self._watchdog = watchdog
         self._alarms = alarms
         self._attempted = attempted
-        self._settlements: list[tuple[Live, Settle, int]] = []
+        self._settlements: list[tuple[tuple[Live, Settle, int], Settle]] = []
+        """Each with what is proposed for it, which differs for an encrypted run."""
         self._unaware: dict[RunId, None] = {}
         self.passed_on: set[RunId] = set()
         """The runs that came here because others refused them, and of which no step has ended since."""
@@ -170,9 +172,11 @@ class Driver:
             settlement = (live, settle, ready.round)
             if live.vault is None:
                 assert not live.core.run.encrypted, "without the codec a run has no replay"
-                self._settlements.append(settlement)
+                self._settlements.append((settlement, settle))
+            elif (sealed := live.vault.sealed_at_once(settle)) is not None:
+                self._settlements.append((settlement, sealed))
             else:
-                live.vault.submit(settle, partial(self._answered, [settlement]))
+                live.vault.seal(settle, partial(self._sealed, settlement))
         for command in ready.aside:
             self._port.submit(command.encode(), partial(self._heard, live))
         if ready.park is not None:
@@ -388,6 +392,15 @@ class Driver:
         return AttemptEnded(path, value, typed=True)
 
     # -------------------------------------------------------------- proposing
+    def _sealed(self, settlement: tuple[Live, Settle, int], sealed: Settle | RaftoralError) -> None:
+        """Propose a settlement together with the others that the codec finishes in this turn of the loop."""
+        if isinstance(sealed, RaftoralError):
+            self._answered([settlement], sealed)
+            return
+        if not self._settlements:
+            asyncio.get_running_loop().call_soon(lambda: self.closed or self.flush())
+        self._settlements.append((settlement, sealed))
+
     def flush(self) -> None:
         """Propose the settlements of all runs acted for, in as few entries as fit."""
         if not self._settlements:
@@ -396,8 +409,8 @@ class Driver:
         batch: list[tuple[Live, Settle, int]] = []
         commands: list[bytes] = []
         size = 0
-        for each in settlements:
-            data = each[1].encode()
+        for each, proposed in settlements:
+            data = proposed.encode()
             if batch and (size + len(data) > SETTLE_BYTES_MAX or len(batch) >= MANY_MAX):
                 self._propose(batch, commands)
                 batch, commands, size = [], [], 0

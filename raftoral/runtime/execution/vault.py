@@ -1,6 +1,6 @@
 """What stands between an encrypted run and its group, on one node.
 
-A codec is asynchronous, and the owner of a run is not. So all that the owner will read is opened before
+A codec may be asynchronous, and the owner of a run is not. So all that the owner will read is opened before
 it is asked, and what it settles is sealed afterwards, in order. Plain values are in memory only.
 """
 
@@ -11,7 +11,7 @@ import logging
 from collections import deque
 from copy import deepcopy
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import Sealed
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
@@ -20,12 +20,10 @@ from raftoral.replay.history import NOTES, chained, in_history, is_beside
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftoral.machines.base import Result
     from raftoral.machines.commands import Settle
     from raftoral.machines.runs import Run
     from raftoral.owner.core import Committed, Parked
     from raftoral.runtime.base.sealing import Sealer
-    from raftoral.runtime.execution.port import Port
 
 log = logging.getLogger("raftoral.encryption")
 
@@ -35,21 +33,25 @@ AGAIN_S: Final = 1.0
 EVENTS_MAX: Final = 500
 """How many events one settlement has, so that it still fits an entry when each of them has grown."""
 
+AT_ONCE_MAX: Final = 16
+"""So many events are sealed without a turn of the loop."""
+
 
 class Vault:
     """The plain values of one run: `raftoral.owner.core.Opened`."""
 
-    def __init__(self, sealer: Sealer, port: Port, run: Run, opened: Callable[[], None]) -> None:
+    def __init__(self, sealer: Sealer, _port: object, run: Run, opened: Callable[[], None]) -> None:
         """``opened`` is called when it is time to ask `has` again."""
         self.backlog: deque[Committed | Parked] = deque()
         """What has happened, and waits until its events are opened."""
         self.problem = ""
         self.sealer = sealer
-        self._port = port
         self._run = run
         self._opened = opened
         self._plain: dict[bytes | Sealed, Any] = {}
-        self._unsealed: deque[tuple[Settle, Callable[[Result | RaftoralError], None]]] = deque()
+        self._unsealed: deque[tuple[Settle, Callable[[Settle | RaftoralError], None]]] = deque()
+        self._proposed: dict[bytes, bytes] = {}
+        """The plain form of the events that were sealed here, until they are committed."""
         self._tips: dict[bytes, bytes] = {}
         """The digest behind the last settlement: as the owner works it out, and as the group will."""
         self._opening: asyncio.Task[None] | None = None
@@ -71,9 +73,17 @@ class Vault:
     # -------------------------------------------------------------- opening
     def has(self, stored: Iterable[bytes | Sealed]) -> bool:
         """Return whether these events and payloads are open; if not, begin to open them."""
-        if self._opening is None and (lacking := [one for one in stored if one not in self._plain]):
+        if self._opening is not None:
+            return False
+        lacking = []
+        for each in stored:
+            if isinstance(each, bytes) and each in self._proposed:
+                self._plain[each] = self._proposed.pop(each)
+            elif each not in self._plain:
+                lacking.append(each)
+        if lacking:
             self._opening = asyncio.get_running_loop().create_task(self._open(lacking))
-        return self._opening is None
+        return not lacking
 
     async def _open(self, lacking: list[bytes | Sealed]) -> None:
         try:
@@ -113,28 +123,45 @@ class Vault:
         return plain if plain in map(str.encode, NOTES) else self.sealer.bare(plain)
 
     # -------------------------------------------------------------- sealing
-    def submit(self, settle: Settle, tell: Callable[[Result | RaftoralError], None]) -> None:
-        """Seal a settlement and propose it, behind those before."""
-        self._unsealed.append((settle, tell))
+    def sealed_at_once(self, settle: Settle) -> Settle | None:
+        """Return a settlement as it is proposed; None if it has to go by `seal`, which also reports errors."""
+        sealer = self.sealer.immediate
+        if sealer is None or self._sealing is not None or len(settle.events) > AT_ONCE_MAX:
+            return None
+        try:
+            self._sealed(settle, sealer).send(None)
+        except StopIteration as end:
+            return cast("Settle", end.value)
+        except RaftoralError:
+            return None
+        raise AssertionError("this codec has waited")
+
+    def seal(self, settle: Settle, done: Callable[[Settle | RaftoralError], None]) -> None:
+        """Seal a settlement, behind those before."""
+        self._unsealed.append((settle, done))
         if self._sealing is None:
             self._sealing = asyncio.get_running_loop().create_task(self._seal_all())
 
     async def _seal_all(self) -> None:
         while self._unsealed:
-            settle, tell = self._unsealed.popleft()
+            settle, done = self._unsealed.popleft()
             try:
-                sealed = await self._sealed(settle)
+                sealed = await self._sealed(settle, self.sealer)
             except CodecFailed as error:
                 await self._wait(error)
-                tell(ProposalDropped(str(error)))
+                done(ProposalDropped(str(error)))
             except RaftoralError as error:
-                tell(error)
+                done(error)
             else:
-                self._port.submit(sealed.encode(), tell)
+                done(sealed)
         self._sealing = None
 
-    async def _sealed(self, settle: Settle) -> Settle:
-        events = [await self.sealer.seal_event(data, self._run.search) for data in settle.events]
+    async def _sealed(self, settle: Settle, sealer: Sealer) -> Settle:
+        events = [await sealer.seal_event(data, self._run.search) for data in settle.events]
+        if settle.chain not in self._tips:
+            self._proposed.clear()  # What is left was refused; if not, it is opened as any other event.
+        self._proposed.update(zip(events, settle.events, strict=True))
+        self.problem = ""
         chain = self._tips.get(settle.chain, settle.chain)
         tip = chained(settle.chain, in_history(settle.events))
         self._tips = {tip: chained(chain, in_history(events))}
