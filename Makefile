@@ -62,8 +62,8 @@ docs-check: $(STAMP) ## run the code blocks of README and docs/ (it needs the po
 pythons: $(STAMP) ## the quick tests under every supported Python here, and a run that goes on under the next
 	@$(BIN)/python -m tests.pythons -n $(JOBS)
 
-bench: $(STAMP)  ## the table of speeds; also build/bench.jsonl
-	@$(BIN)/python -m tests.bench
+bench: $(STAMP)  ## the table of speeds; AGAINST=REVISION: beside another revision; RIVALS=1: beside Restate and DBOS
+	@$(BIN)/python -m $(if $(AGAINST),tests.bench.against '$(AGAINST)',$(if $(RIVALS),tests.bench.rivals,tests.bench))
 
 bench-backup: $(STAMP) ## backup and restore of 200 MB and of 2 GB: time and peak memory
 	@$(BIN)/python -m tests.bench.backup

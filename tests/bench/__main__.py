@@ -25,15 +25,18 @@ PARTS = (
     "debugger",
     "observing",
 )
+SLOW_PARTS = ("stored",)
+"""These are measured only when they are named."""
 FIELDS = ("name", "value", "unit", "ratio", "against")
 
 
 def main(parts: list[str]) -> int:
     """Measure the named parts (all without names); return the exit code."""
     console = Console(width=None if sys.stdout.isatty() else 110)
-    unknown = [part for part in parts if part not in PARTS]
+    unknown = [part for part in parts if part not in PARTS + SLOW_PARTS]
     if unknown:
-        console.print(f"there is no part {', '.join(unknown)}; choose from {', '.join(PARTS)}")
+        known = ", ".join(PARTS + SLOW_PARTS)
+        console.print(f"there is no part {', '.join(unknown)}; choose from {known}")
         return 2
     table = Table(*FIELDS, title="Raftoral on this machine")
     out = Path("build/bench.jsonl")

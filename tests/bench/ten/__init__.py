@@ -1,0 +1,62 @@
+"""The same ten steps on several systems; see `load`. This module runs the programs."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+SECONDS_MAX = 120
+"""How long a program may take beyond its measurement."""
+
+
+def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **env: str) -> Any:
+    """Return the figures of one program in a new folder, and leave none of its processes running."""
+    program = Path(__file__).with_name(f"on_{system}.py")
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("RAFTORAL_", "RESTATE_", "DBOS_", "PYTHONPATH"))
+    }
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
+        tempfile.TemporaryFile("w+", errors="replace") as log,
+        subprocess.Popen(
+            [python, program, str(nodes), str(seconds)],
+            cwd=folder,
+            env=inherited | env,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            start_new_session=True,
+        ) as process,
+    ):
+        assert process.stdout is not None
+        try:
+            if select.select([process.stdout], [], [], SECONDS_MAX + 2 * seconds)[0] and (
+                line := process.stdout.readline()
+            ):
+                return json.loads(line)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        log.seek(0)
+        sys.exit(f"{log.read()[-4000:]}\n{system} on {nodes} nodes gave no figures")
+
+
+def environment(folder: Path, *requirements: str) -> Path:
+    """Return the Python of a virtual environment with these packages, which is made once."""
+    python, stamp = folder.absolute() / "bin/python", folder / "requirements"
+    if not stamp.exists() or stamp.read_text() != str(requirements):
+        print(f"installing {' '.join(requirements)} into {folder} ...", flush=True)
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        pip = [str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, *requirements], check=True)
+        stamp.write_text(str(requirements))
+    return python

@@ -1,0 +1,104 @@
+"""Ten steps on Restate with its defaults, which sync its log; of three nodes, two store each record.
+
+``RESTATE_SERVER`` names its program. The service runs on hypercorn, and the client is aiohttp.
+"""
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import aiohttp
+import load
+import restate
+
+ten = restate.Workflow("ten")
+
+
+async def step(run: str, number: int, total: int) -> dict:
+    """Return a small record."""
+    return load.output(run, number, total)
+
+
+@ten.main()
+async def run(context: restate.WorkflowContext) -> dict:
+    """Run the steps one after the other."""
+    last = {"total": 0}
+    for number in range(load.STEPS):
+        last = await context.run_typed(
+            f"s{number}", step, run=context.key(), number=number, total=last["total"]
+        )
+    return last
+
+
+app = restate.app([ten])
+
+CONFIG = """
+node-name = "node-{number}"
+base-dir = "data-{number}"
+auto-provision = {is_first}
+default-replication = {replication}
+disable-telemetry = true
+log-filter = "error"
+listen-mode = "tcp"
+bind-ip = "127.0.0.1"
+advertised-host = "127.0.0.1"
+bind-address = "{fabric}"
+advertised-address = "http://{fabric}"
+metadata-client.addresses = {peers}
+ingress.bind-address = "{ingress}"
+admin.bind-address = "{admin}"
+"""
+
+
+def start(size: int) -> tuple[str, str, str, str]:
+    """Start the servers and the service; return the version and the addresses of service, ingress and admin."""
+    service, *free = load.addresses(1 + 3 * size)
+    fabrics, ingresses, admins = free[0::3], free[1::3], free[2::3]
+    server = os.environ.pop("RESTATE_SERVER")
+    for number in range(size):
+        config = Path(f"node-{number}.toml")
+        config.write_text(
+            CONFIG.format(
+                number=number,
+                is_first=str(number == 0).lower(),
+                replication=min(size, 2),
+                fabric=fabrics[number],
+                peers=[f"http://{each}" for each in fabrics],
+                ingress=ingresses[number],
+                admin=admins[number],
+            )
+        )
+        subprocess.Popen([server, "--no-logo", "--config-file", config], stdout=sys.stderr)
+    Path("hypercorn.toml").write_text("keep_alive_max_requests = 1_000_000_000")
+    command = [sys.executable, "-m", "hypercorn", "-c", "hypercorn.toml", "-b", service]
+    subprocess.Popen([*command, f"{__file__}:app"], stdout=sys.stderr)
+    version = subprocess.check_output([server, "--version"], text=True).split()[1]
+    return version, service, ingresses[0], admins[0]
+
+
+async def main(seconds: float, version: str, service: str, ingress: str, admin: str) -> None:
+    """Measure; the caller ends the processes."""
+    async with aiohttp.ClientSession(skip_auto_headers=["content-type"]) as http:
+
+        async def post(url: str, body: object = None) -> object:
+            async with http.post(url, json=body) as response:
+                if not response.ok:
+                    raise ConnectionError(f"{url}: {await response.text()}")
+                return await response.json()
+
+        for left in reversed(range(150)):
+            try:
+                await post(f"http://{admin}/deployments", {"uri": f"http://{service}"})
+                await post(f"http://{ingress}/ten/first-{os.urandom(4).hex()}/run")
+                break
+            except (aiohttp.ClientError, ConnectionError):
+                if not left:
+                    raise
+            await asyncio.sleep(0.2)
+        await load.report(lambda run: post(f"http://{ingress}/ten/{run}/run"), seconds, version)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(float(sys.argv[2]), *start(int(sys.argv[1]))))
