@@ -15,7 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, cast, overload
 
 from raftoral.errors import NodeRemoved, NodeStopped, Unavailable, UsageError
 from raftoral.registry.app import Registry
@@ -196,8 +196,8 @@ class Node(Calls):
         needs as long as it takes; `status` and the log say for which. Use `asyncio.timeout` for a limit. Raises `UsageError` (a port or folder is in use, the data is from
         another cluster ...), `Unavailable` if the port for HTTP is in use, `CorruptionError` or `StorageFailed`.
         """
-        if workflow is not None:
-            return await super().start(workflow, *args, **options)
+        if workflow is not None or args or options:
+            return await super().start(cast("Any", workflow), *args, **options)
         if sys.flags.optimize:
             raise UsageError(
                 "a node cannot run with `python -O`, because that disables its safety checks"

@@ -129,9 +129,11 @@ def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
     match value:
         case bool():
             return [value]
-        case str() if (at := instant_in(value)) is None:
-            return [value]
-        case str() if at is not None and not is_sealed:  # A digest covers microseconds too.
+        case str():
+            if (at := instant_in(value)) is None:
+                return [value]
+            if is_sealed:  # A digest covers microseconds too.
+                raise InvalidInput("this value is not indexed")
             return [value, instant_of(at)]
         case Money(amount, currency):
             return [Money(each, currency) for each in _decimals(amount)]
