@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from functools import partial
 from math import isfinite
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import msgpack
 import msgspec
@@ -226,7 +226,7 @@ def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
         ):
             value = _canonical(value, DEPTH_MAX - depth_max, floats=True)
         # Without such bytes there is nothing to sort, and nothing that cannot be stored.
-        return data == _pack(value)
+        return bool(data == _pack(value))
     except (_Unfit, UnicodeEncodeError):
         return False
 
@@ -441,6 +441,11 @@ def record_reader(kind: Any) -> Callable[[bytes | memoryview], Any]:
     not hold; it raises `UNREADABLE`. Bounds of numbers are for the caller to check.
     """
     return msgspec.msgpack.Decoder(kind).decode
+
+
+def bounded(kind: Any, **limits: Any) -> Any:
+    """Return a type for `record_reader` that has limits, named as in `msgspec.Meta`."""
+    return Annotated[kind, msgspec.Meta(**limits)]
 
 
 def unpack_record(data: bytes | memoryview) -> list[Any]:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import MISSING, Field, dataclass, field, fields
 from functools import cache
 from operator import attrgetter
+from types import GenericAlias
 from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
-    NamedTuple,
     TypeVar,
     dataclass_transform,
     get_args,
@@ -21,7 +21,7 @@ from typing import (
     get_type_hints,
 )
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import ITEMS_MAX, UNREADABLE, bounded, pack_record, record_reader, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import NodeId
 from raftoral.values import INT_MAX
@@ -112,7 +112,9 @@ class Decoder:
     """Reads commands of some kinds, each known by its tag."""
 
     def __init__(self, kinds: Iterable[type[Command]]) -> None:
-        self._kinds = {kind.tag: _Shape.of(kind) for kind in kinds}
+        self._kinds = {kind.tag: (kind, _types(kind), _needed(kind)) for kind in kinds}
+        self._readers: dict[bytes, tuple[type[Command], Callable[[bytes], Any]]] = {}
+        """For each head seen, which is a number of fields and a tag: a reader that checks while it reads."""
 
     def decode(self, data: bytes) -> Command:
         """Return the command of log bytes; `UsageError` if they hold none.
@@ -121,47 +123,29 @@ class Decoder:
         there were such fields. Raises `ReleaseTooOld` for a command that has a tag or a field more than
         this release knows.
         """
+        head = data[: 2 + (data[1] & 0x1F)] if len(data) > 1 else b""
+        if (known := self._readers.get(head)) is not None:
+            try:
+                return known[0](*known[1](data)[1:])
+            except UNREADABLE:
+                pass  # The general way says what is wrong.
         try:
             tag, *values = unpack_record(data)
-            shape = self._kinds[tag]
+            kind, types, needed = self._kinds[tag]
         except KeyError:
             if type(tag) is str:
                 raise ReleaseTooOld(f"the command `{tag:.40}`") from None
             raise UsageError("these bytes hold no command") from None
         except (CorruptionError, ValueError, TypeError):
             raise UsageError("these bytes hold no command") from None
-        if len(values) > len(shape.types):
+        if len(values) > len(types):
             raise ReleaseTooOld(f"a `{tag}` command with a new field")
-        if not shape.fits(values):
+        if not needed <= len(values) or not all(map(_fits, values, types)):
             raise UsageError(f"the fields of this `{tag}` command are not what they must be")
-        return shape.kind(*values)
-
-
-class _Shape(NamedTuple):
-    """What the fields of one kind of command must be; ``outer`` has the class of each."""
-
-    kind: type[Command]
-    types: list[Any]
-    outer: list[type]
-    needed: int
-
-    @classmethod
-    def of(cls, kind: type[Command]) -> _Shape:
-        types = _types(kind)
-        outer = [list if type(each) is tuple else int if each is NodeId else each for each in types]
-        return cls(kind, types, outer, _needed(kind))
-
-    def fits(self, values: list[Any]) -> bool:
-        count = len(values)
-        if count < self.needed or [*map(type, values)] != self.outer[:count]:
-            return False
-        for value, kind in zip(values, self.types, strict=False):
-            if kind is int:
-                if not 0 <= value <= INT_MAX:
-                    return False
-            elif kind is not str and kind is not bytes and not _fits(value, kind):
-                return False
-        return True
+        if known is None and data[0] & 0xF0 == 0x90 and data[1] & 0xE0 == 0xA0:
+            record = GenericAlias(tuple, (str, *map(_checked, types[: len(values)])))
+            self._readers[head] = kind, record_reader(record)
+        return kind(*values)
 
 
 def _types(kind: type[Command]) -> list[Any]:
@@ -174,9 +158,16 @@ def _needed(kind: type[Command]) -> int:
     return sum(each.default is each.default_factory is MISSING for each in fields(kind))
 
 
+def _checked(kind: Any) -> Any:
+    """Return the type by which a reader accepts what `_fits` does."""
+    if isinstance(kind, tuple):
+        return bounded(GenericAlias(list, _checked(kind[0])), max_length=ITEMS_MAX)
+    if kind is NodeId or kind is int:
+        return bounded(int, ge=0, le=INT_MAX if kind is int else 2**32 - 1)
+    return kind
+
+
 def _fits(value: Any, kind: Any) -> bool:
-    if kind == (bytes,):
-        return type(value) is list and {*map(type, value)} <= {bytes}
     if isinstance(kind, tuple):
         return type(value) is list and all(_fits(each, kind[0]) for each in value)
     if kind is NodeId:

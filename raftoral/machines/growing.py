@@ -74,11 +74,8 @@ def ended(step: Step, run: Run, event: RunEnded) -> Run:
 
     A run that did not complete keeps its mailboxes: retried, it finds what it had not taken.
     """
-    prefix = layout.run_prefix(run.id)
-    for section in (b"t/", *((b"m/", b"u/") if event.status == "completed" else ())):
-        layout.clear(step.txn, prefix + section)
-    if run.beside:
-        layout.clear(step.txn, prefix + b"p/")
+    mail = (b"m/", b"u/") if event.status == "completed" else ()
+    layout.clear_sections(step.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
     children.leave_all(step, run)
     queued.leave(step, run)
     run = children.tell(step, run, event)

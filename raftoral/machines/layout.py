@@ -31,6 +31,8 @@ from raftoral.codec import pack_record
 from raftoral.kv import prefix_end
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftoral.ids import NodeId, RunId
     from raftoral.kv import Transaction
 
@@ -79,7 +81,7 @@ def run_prefix(run_id: str) -> bytes:
     The ids of children have slashes, which are written as a byte that no id has: else what is
     under a run would be under its parent too.
     """
-    return b"r/" + run_id.replace("/", "\x01").encode() + b"/"
+    return b"r/%b/" % run_id.replace("/", "\x01").encode()
 
 
 def record_key(run_id: str) -> bytes:
@@ -237,4 +239,12 @@ def clear_beside_history(txn: Transaction, run_id: str) -> None:
 def clear(txn: Transaction, prefix: bytes) -> None:
     """Delete every key under ``prefix``."""
     for key in [key for key, _ in txn.scan(prefix)]:
+        txn.delete(key)
+
+
+def clear_sections(txn: Transaction, run_id: str, sections: Sequence[bytes]) -> None:
+    """Delete some sections of a run, which sort behind its history, in one scan."""
+    prefix = run_prefix(run_id)
+    doomed = tuple(prefix + section for section in sections)
+    for key in [key for key, _ in txn.scan(prefix, min(doomed)) if key.startswith(doomed)]:
         txn.delete(key)

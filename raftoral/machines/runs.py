@@ -168,8 +168,8 @@ class Run(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the stored record: all fields but the id, as `trimmed` leaves them."""
-        if self[_USUAL:] == _DEFAULTS[_USUAL - _NEEDED :] and self.chain:
-            return pack_record(self[1:_USUAL])
+        if self[_USUAL:] == _USUAL_REST and self.chain:
+            return pack_record(self[1 : _USUAL if self.request else _USUAL - 1])
         return pack_record(trimmed(self)[1:])
 
 
@@ -177,8 +177,9 @@ _STORED: Final = Run._fields[1:]
 _DEFAULTS: Final = tuple(Run._field_defaults.values())
 _NEEDED: Final = len(Run._fields) - len(_DEFAULTS)
 _LENGTH, _SIZE, _CHAIN = map(Run._fields.index, ("length", "size", "chain"))
-_USUAL: Final = _CHAIN + 1
-"""The record of most live runs ends with its ``chain``."""
+_USUAL: Final = _CHAIN + 2
+"""The record of most live runs ends with its ``chain``, or with the ``request`` behind that."""
+_USUAL_REST: Final = _DEFAULTS[_USUAL - _NEEDED :]
 
 
 def _decode(run_id: RunId, data: bytes) -> Run:

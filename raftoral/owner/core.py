@@ -567,9 +567,8 @@ class RunOwner:
 
     def no_room(self, size: int = 0) -> LimitExceeded | None:
         """Return why the history takes no other part, whose event has ``size`` bytes; None if it does."""
-        events, size = self.run.length, size + self.run.size
+        events, size = self.run.length + len(self._answers), size + self.run.size
         if self._answers:
-            events += len(self._answers)
             size += sum(map(len, self._answers.values()))
         if events < PARTS_EVENTS_MAX and size <= PARTS_BYTES_MAX:
             return None

@@ -593,7 +593,8 @@ def _fits_sealed(event: Event) -> bool:
 
 def _fits(event: Event) -> bool:
     if type(event) is ActivityEnded:  # The most common one: a pattern takes three times as long.
-        path, call, ok, value, attempts = event
+        unchecked: tuple[Any, ...] = event
+        path, call, ok, value, attempts = unchecked
         return (
             isinstance(path, str)
             and isinstance(call, bytes)

@@ -29,6 +29,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.ids import NodeId
+from raftoral.machines.command import Decoder
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.facade import RunCalls
@@ -41,7 +42,7 @@ from tests import virtual
 from tests.sim.stack.process import Unwatched
 
 RUNS, STEPS = 100, 10
-BUDGET = {"calls": 430, "decodes": 7.5, "keys written": 5, "scans": 1, "syncs": 0.02}
+BUDGET = {"calls": 430, "decodes": 7.5, "keys written": 5, "scans": 0.7, "syncs": 0.02}
 """For each step of 100 runs in flight, with its share of starting and awaiting its run."""
 
 IDLE_CALLS_MAX = 80
@@ -56,6 +57,7 @@ COUNTED = {
             codec.unpack_first,
             codec.unpack_record,
             codec.unpack_tuple,
+            Decoder.decode,
         ),
         "keys written": (MemoryBatch.put, MemoryBatch.delete, MemoryBatch.delete_range),
         "scans": (MemoryView.scan,),
