@@ -30,6 +30,7 @@ try:
     from raftoral.api import proto
 except ImportError:
     raise UsageError("--grpc needs more packages: pip install 'raftoral[grpc]'") from None
+from raftoral.textfiles import read_text
 
 if TYPE_CHECKING:
     from raftoral.api.endpoints import Endpoint
@@ -88,7 +89,7 @@ def _credentials(files: TlsFiles) -> Any:
     def read() -> Any:
         try:
             return grpc.ssl_server_certificate_configuration(
-                [(Path(files.key).read_bytes(), Path(files.cert).read_bytes())]
+                [[read_text(Path(name), "replace").encode() for name in (files.key, files.cert)]]
             )
         except OSError as error:
             raise UsageError(f"cannot read {error.filename}: {error.strerror}") from None

@@ -36,6 +36,12 @@ def main(
     import gc
     import os
 
+    from raftoral.cli import streams
+
+    if argv is None:
+        streams.restart_for_arguments()
+    if argv is None or ends_process:
+        streams.set_up()
     try:
         code = _run(argv, defaults)
         if not sys.stdout.closed:  # the language server closes it
@@ -133,10 +139,9 @@ def _unexpected(error: Exception) -> int:
     import os
     import traceback
 
-    print(
-        f"raftoral: unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows where)",
-        file=sys.stderr,
-    )
+    from raftoral.cli.options import tell
+
+    tell(f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows where)")
     if os.environ.get("RAFTORAL_LOG", "").lower() == "debug":
         traceback.print_exception(error)
     return 1

@@ -109,21 +109,15 @@ def text_of(path: Path) -> str:
             f"{path} is Python: such workflows are deployed by the nodes that have the code. "
             f"Start them with --app {path}:registry"
         )
-    from raftoral.registry.files import BYTES_MAX, read_file
+    from raftoral.cli.sources import source_of
+    from raftoral.registry.files import beside, read_file
 
     try:
-        data = read_file(path)
-        if len(data) >= BYTES_MAX:
-            refuse(f"{path} is larger than {BYTES_MAX // 1024:,} KiB, and no program is")
-        text = data.decode("utf-8")
+        source = source_of(str(path), read_file(path))
     except OSError as error:
         refuse(f"cannot read {path}: {error.strerror}")
-    except UnicodeDecodeError as error:
-        refuse(f"{path} is not UTF-8 text: {error.reason} at byte {error.start}")
-    if "import" not in text:
-        return text
+    if "import" not in source.text:
+        return source.text
     from raftoral.lang.imports import gathered
-    from raftoral.lang.source import Source
-    from raftoral.registry.files import beside
 
-    return gathered(Source(str(path), text), beside(path)).text
+    return gathered(source, beside(path)).text

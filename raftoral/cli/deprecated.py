@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 from argparse import ArgumentError, ArgumentParser
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftoral.cli.options import DEFAULT_URL, tell
 from raftoral.errors import UsageError
+from raftoral.textfiles import NotText, read_stdin, read_text
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -36,11 +36,17 @@ def _parsed(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
     """Return the values of some options, and the other words."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in options:
-        parser.add_argument(f"--{name}")
+        parser.add_argument(f"--{name}", action="append")
     try:
-        return parser.parse_known_args(words)
+        given, rest = parser.parse_known_args(words)
     except ArgumentError as error:
         raise UsageError(str(error)) from None
+    for name in options:
+        if values := getattr(given, name):
+            if len(set(values)) > 1:
+                raise UsageError(f"--{name} takes one value, but was given {len(values)}")
+            setattr(given, name, values[0])
+    return given, rest
 
 
 def _warn(old: str, words: list[str], more: str = "") -> list[str]:
@@ -86,8 +92,8 @@ def _run_script(target: str, given: Namespace) -> int:
 
     name = given.script
     try:
-        text = sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeError) as error:
+        text = read_stdin() if name == "-" else read_text(Path(name))
+    except (OSError, NotText) as error:
         raise UsageError(f"--script: cannot read {name}: {error}") from None
     cluster = Cluster(given.node or os.environ.get("RAFTORAL_NODE") or DEFAULT_URL)
     try:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from raftoral.registry.interceptors import log_fields
+from raftoral.replay.text import visible
 
 FIELDS: Final = (
     "run",
@@ -28,12 +29,12 @@ LEVELS: Final = ("debug", "info", "warning", "error")
 class _OneLine(logging.Formatter):
     """Keeps an event on one line, tracebacks too, so that lines can be counted and shipped.
 
-    A terminal gets the lines of a traceback as they are: a person reads them.
+    A terminal gets the lines of a traceback as they are: a person reads them. Control characters are escaped.
     """
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record)
-        return text if sys.stderr.isatty() else text.replace("\n", "\\n")
+        return visible(text, keep="\n\t" if sys.stderr.isatty() else "")
 
 
 class _Json(logging.Formatter):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
@@ -152,21 +153,44 @@ def fail(message: str) -> NoReturn:
     raise typer.Exit(1)
 
 
+def read_text(name: str, option: str, limit: str = "") -> str:
+    """Return the text of the file ``name``, or of standard input for ``-``; ``limit`` says how much is allowed."""
+    from raftoral import textfiles
+
+    try:
+        return textfiles.read_stdin() if name == "-" else textfiles.read_text(Path(name))
+    except OSError as error:
+        refuse(f"{option}: cannot read {name}: {error.strerror}")
+    except textfiles.NotText as error:
+        more = f"; {limit}" if limit and isinstance(error, textfiles.TooLarge) else ""
+        refuse(f"{option}: {'standard input' if name == '-' else name} {error}{more}")
+
+
 def read_json(text: str, option: str) -> Any:
-    """Return the value of a JSON text, of the file behind ``@``, or of standard input for ``-``."""
+    """Return the value of a JSON string, of the file after ``@``, or of standard input for ``-``."""
+    import json
+
+    from raftoral.codec import VALUE_BYTES_MAX
     from raftoral.convert import from_json
     from raftoral.errors import InvalidInput
 
+    def check_keys(pairs: list[tuple[str, Any]]) -> None:
+        seen = set()
+        for key, _ in pairs:
+            if key in seen:
+                refuse(f"{option}: the key {key!r:.60} appears twice in one object")
+            seen.add(key)
+
+    if text == "-" or text.startswith("@"):
+        limit = f"a value may take {VALUE_BYTES_MAX // 1024} KiB"
+        text = read_text(text.removeprefix("@"), option, limit)
     try:
-        if text == "-":
-            return from_json(sys.stdin.buffer.read())
-        if text.startswith("@"):
-            return from_json(Path(text[1:]).read_bytes())
-        return from_json(text)
-    except OSError as error:
-        refuse(f"{option}: cannot read {text[1:]}: {error.strerror}")
+        value = from_json(text)
     except InvalidInput as error:
         refuse(f'{option}: {error}. Write {option} \'{{"name": "value"}}\', @FILE or -')
+    with suppress(RecursionError):  # Such a value is rejected when it is sent.
+        json.loads(text, object_pairs_hook=check_keys, parse_int=str, parse_float=str)
+    return value
 
 
 def done(text: str, as_json: bool, answer: object = None) -> None:
@@ -219,8 +243,12 @@ def split(values: Sequence[str]) -> list[str]:
 
 
 def attributes_of(texts: list[str] | None) -> dict[str, Any]:
-    """Return cells and values of ``CELL=JSON``; what is no JSON is a text."""
-    return dict(map(_attribute, texts or ()))
+    """Return cells and values of ``CELL=JSON``; a value that is not JSON is a string."""
+    cells: dict[str, Any] = {}
+    for path, value in map(_attribute, texts or ()):
+        if cells.setdefault(path, value) != value:
+            refuse(f"--attr has two values for {path}; to match either, use --where with `or`")
+    return cells
 
 
 def _attribute(text: str) -> tuple[str, Any]:

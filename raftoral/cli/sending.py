@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated
 
 import typer
@@ -16,6 +15,7 @@ from raftoral.cli.options import (
     done,
     fail,
     read_json,
+    read_text,
     refuse,
 )
 
@@ -146,4 +146,4 @@ def beat(token: Token, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
 
 def _token(text: str) -> str:
     """Return a token; from standard input it stands in no list of processes."""
-    return sys.stdin.read().strip() if text == "-" else text
+    return read_text(text, "TOKEN").strip() if text == "-" else text

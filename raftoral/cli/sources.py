@@ -15,6 +15,7 @@ import typer
 from raftoral.cli import cache
 from raftoral.cli.options import fail, refuse
 from raftoral.registry.files import BYTES_MAX, read_file
+from raftoral.textfiles import NotText, decode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -40,7 +41,7 @@ def sources(paths: Sequence[str]) -> list[Source]:
     for path in paths:
         for name, data in _files(path):
             if name not in found:
-                found[name] = _source(name, data)
+                found[name] = source_of(name, data)
     cache.keep_tables()
     return list(found.values())
 
@@ -69,18 +70,20 @@ def _left_out(path: Path, folder: Path) -> bool:
     return hidden or path.is_dir()
 
 
-def _source(name: str, data: bytes) -> Source:
+def source_of(name: str, data: bytes) -> Source:
+    """Return the source in the bytes of a `.rwf` file; exit with 2 if they hold none."""
     from raftoral.lang.source import Source
 
     if len(data) >= BYTES_MAX:
-        refuse(f"{name} is larger than {BYTES_MAX // 1024:,} KiB, and no program is")
+        from raftoral.lang.parse import TEXT_BYTES_MAX
+
+        refuse(f"{name} is larger than {TEXT_BYTES_MAX // 1024} KiB, the limit for a .rwf file")
     if name.endswith(".py"):
         refuse(f"{name} is Python; this command reads .rwf files")
     try:
-        data.decode("utf-8")
-    except UnicodeDecodeError as error:
-        refuse(f"{name} is not UTF-8 text: {error.reason} at byte {error.start}")
-    return Source.from_bytes(name, data)
+        return Source(name, decode(data))
+    except NotText as error:
+        refuse(f"{name} {error}")
 
 
 def rewrite(path: Path, text: str) -> None:

@@ -14,6 +14,8 @@ from typing import Any, cast
 
 import msgspec
 
+from raftoral import textfiles
+from raftoral.codec import VALUE_DEPTH_MAX
 from raftoral.convert.classes import custom_of
 from raftoral.convert.hints import bare, hints_of
 from raftoral.convert.reading import fits
@@ -66,13 +68,17 @@ _JSON = msgspec.json.Decoder(float_hook=JsonNumber)
 def from_json(data: bytes | str) -> Value:
     """Return plain values of JSON text, numbers with a point as `JsonNumber`; bad text is refused."""
     try:
+        if isinstance(data, bytes) and textfiles.encoding_of(data) != "utf-8":
+            data = textfiles.decode(data)
         return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidInput(f"this is no JSON: {error}") from None
     except ArithmeticError:
         raise InvalidInput("a number in this JSON is too large") from None
     except RecursionError:
-        raise InvalidInput("this JSON is nested too deeply") from None
+        raise InvalidInput(
+            f"this JSON is nested too deeply; a value may have {VALUE_DEPTH_MAX} levels"
+        ) from None
 
 
 def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]]:

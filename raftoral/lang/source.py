@@ -10,6 +10,8 @@ import re
 from bisect import bisect_right
 from typing import Final, NamedTuple
 
+from raftoral.textfiles import decode, to_lf
+
 
 class Span(NamedTuple):
     """A piece of the text: offsets ``start`` (inclusive) and ``end`` (exclusive)."""
@@ -34,8 +36,8 @@ class Source:
 
     @classmethod
     def from_bytes(cls, path: str, data: bytes) -> Source:
-        """Return the source of a file's bytes; what is not UTF-8 becomes U+FFFD and is reported."""
-        return cls(path, data.decode("utf-8", errors="replace").removeprefix("\ufeff"))
+        """Return the source of a file's bytes; what cannot be decoded becomes U+FFFD and is reported."""
+        return cls(path, decode(data, "replace"))
 
     @property
     def starts(self) -> list[int]:
@@ -66,7 +68,7 @@ class Source:
 
         Lines and columns of what remains do not move.
         """
-        lines = self.text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
+        lines = to_lf(self.text).split("\n")
         text = "\n".join(line.rstrip(" \t") for line in lines).rstrip("\n") + "\n"
         return self if text == self.text else Source(self.path, text)
 

@@ -26,6 +26,7 @@ from raftoral.runtime.operations.arguments import arguments_of, checked, instanc
 from raftoral.runtime.pages import Cursors, Page, place_of
 from raftoral.runtime.runs import Run, result_kind
 from raftoral.security.tokens import digest_of, new_token
+from raftoral.textfiles import NotText, read_text
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -867,8 +868,8 @@ def _start(
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(encoding="utf-8")
+        return read_text(path)
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise InvalidInput(f"{path} is not a UTF-8 text") from None
+    except NotText as error:
+        raise InvalidInput(f"{path} {error}") from None

@@ -291,17 +291,25 @@ def _found(
 def _read(setting: Setting, value: Any, called: str, source: str) -> Found:
     try:
         return Found(setting, setting.kind.read(value), source)
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, OverflowError):
         raise UsageError(f"{called} is {setting.kind.what}, not {value!r:.100}") from None
 
 
 def _file(path: Path) -> dict[str, object]:
     import tomllib
 
+    from raftoral.textfiles import NotText, read_text
+
     try:
-        found = tomllib.loads(path.read_text(encoding="utf-8"))
+        found = tomllib.loads(read_text(path))
     except OSError as error:
         raise UsageError(f"cannot read the settings in {path}: {error.strerror}") from None
+    except NotText as error:
+        raise UsageError(f"{path} {error}") from None
+    except RecursionError:
+        raise UsageError(
+            f"{path} is nested too deeply: a setting is one value, or one list of strings"
+        ) from None
     except ValueError as error:
         raise UsageError(f"{path} is not a TOML file: {error}") from None
     from difflib import get_close_matches

@@ -23,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftoral.errors import UsageError
 from raftoral.security.names import checked_name, dns_name, is_reserved, node_of
+from raftoral.textfiles import NotText, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -230,9 +231,11 @@ def _load_certificate(path: Path) -> x509.Certificate:
 
 
 def read(path: Path) -> bytes:
-    """Return the bytes of a file; `UsageError` if it cannot be read."""
+    """Return a PEM file as UTF-8 with LF line ends; `UsageError` if it cannot be read."""
     try:
-        return path.read_bytes()
+        return read_text(path, "replace").encode()
+    except NotText as error:
+        raise UsageError(f"{path} {error}") from None
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
 

@@ -12,16 +12,18 @@ connection only after it, and cannot answer a peer that speaks no TLS.
 from __future__ import annotations
 
 import ssl
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import NotTrusted, UsageError
 from raftoral.security.names import dns_name, node_of
+from raftoral.textfiles import encoding_of, read_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container
+    from collections.abc import Callable, Container, Iterator
     from datetime import datetime
 
 RECORD_BYTES: Final = 16 * 1024
@@ -79,10 +81,11 @@ def client_context(folder: str | Path) -> ssl.SSLContext:
     """Return the context of an HTTP client that trusts ``ca.crt`` there, and shows the certificate beside it, if any."""
     files = TlsFiles.of_folder(folder)
     try:
-        context = ssl.create_default_context(cafile=files.ca)
+        with _plain_pem(files.ca) as ca:
+            context = ssl.create_default_context(cafile=ca)
         if Path(files.cert).exists():
-            context.load_cert_chain(files.cert, files.key, password=lambda: "")
-    except OSError as error:
+            _load_chain(context, files)
+    except (OSError, ValueError) as error:
         raise UsageError(
             f"the certificates in {folder} cannot be used; it needs at least ca.crt: {error}"
         ) from None
@@ -286,15 +289,37 @@ def refuse_tls(first: bytes) -> None:
         raise NotTls(with_tls="dialling", without="listening")
 
 
+@contextmanager
+def _plain_pem(name: str | Path) -> Iterator[Path]:
+    """Yield the path of a PEM file that OpenSSL can read.
+
+    `ssl` takes keys only by path, so a file in UTF-16 or with CR line ends is copied to a private folder for the call.
+    """
+    path = Path(name)
+    text, data = read_text(path, "replace"), path.read_bytes()
+    if encoding_of(data).startswith("utf-8") and b"\n" in data:
+        yield path
+        return
+    with TemporaryDirectory() as folder:
+        (copy := Path(folder, path.name)).write_bytes(text.encode())
+        yield copy
+
+
+def _load_chain(context: ssl.SSLContext, files: TlsFiles) -> None:
+    with _plain_pem(files.cert) as cert, _plain_pem(files.key) as key:
+        # A key with a password is refused instead of asking for it on the terminal.
+        context.load_cert_chain(cert, key, password=lambda: "")
+
+
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     try:
         if files.ca:
-            context.load_verify_locations(files.ca)
-        # A key with a password is refused instead of asking for it on the terminal.
-        context.load_cert_chain(files.cert, files.key, password=lambda: "")
+            with _plain_pem(files.ca) as ca:
+                context.load_verify_locations(ca)
+        _load_chain(context, files)
     except (ssl.SSLError, OSError, ValueError):
         raise UsageError(
             f"{files.cert} and {files.key} cannot be used: "

@@ -279,7 +279,11 @@ def test_json_that_is_nested_without_an_end_is_told() -> None:
     body = b'{"name": "order", "input": {"n": ' + b"[" * 100_000
     headers = {"content-type": "application/json"}
     answer = asker(FakeNode())("POST", "/v1/runs", content=body, headers=headers)
-    assert problem(answer) == (400, "invalid_input", "this JSON is nested too deeply")
+    assert problem(answer) == (
+        400,
+        "invalid_input",
+        "this JSON is nested too deeply; a value may have 63 levels",
+    )
 
 
 def test_an_update_that_is_not_answered_is_no_error() -> None:

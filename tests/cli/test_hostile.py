@@ -44,7 +44,7 @@ def make(folder: Path, what: str) -> None:
         case "ten megabytes of nothing":
             path.write_text("\n" * 10_000_000 + GOOD)
         case "another encoding":
-            path.write_bytes(GOOD.encode("utf-16"))
+            path.write_bytes(f"# é\n{GOOD}".encode("cp1252"))
         case _:
             pass
 
@@ -57,9 +57,9 @@ def make(folder: Path, what: str) -> None:
         ("a device without an end", "not a plain file"),
         ("a link to itself", "Too many levels of symbolic links"),
         ("a folder", ""),
-        ("ten megabytes", "x.rwf is larger than 1,024 KiB"),
-        ("ten megabytes of nothing", "x.rwf is larger than 1,024 KiB"),
-        ("another encoding", "x.rwf is not UTF-8 text"),
+        ("ten megabytes", "x.rwf is larger than 256 KiB"),
+        ("ten megabytes of nothing", "x.rwf is larger than 256 KiB"),
+        ("another encoding", "x.rwf is not UTF-8 text: invalid continuation byte in line 1"),
         ("nothing at all", "No such file"),
     ],
 )

@@ -17,6 +17,7 @@ from raftoral.lang.graph.flow import (
     flow_of,
     heading,
 )
+from raftoral.replay.text import visible
 
 if TYPE_CHECKING:
     from raftoral.lang import ast
@@ -58,7 +59,7 @@ def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
 
 def _quoted(text: str) -> str:
     """Return a text as it may stand in a label."""
-    short = text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…"
+    short = visible(text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…")
     for plain, written in (
         ("#", "#35;"),
         ("|", "#124;"),

@@ -11,6 +11,7 @@ from xml.sax.saxutils import escape, quoteattr
 
 from raftoral.lang.graph.figures import LETTER, SMALL, Figure, sequence, short
 from raftoral.lang.graph.flow import Flow, flow_of, heading, leaves
+from raftoral.replay.text import visible
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -122,7 +123,7 @@ class Canvas:
             [
                 f'<svg xmlns="http://www.w3.org/2000/svg" width="{w}" height="{h}" '
                 f'viewBox="0 0 {w} {h}" role="img">',
-                f"<title>{escape(title)}</title>",
+                f"<title>{_escaped(title)}</title>",
                 f"<style>{escape(_STYLE)}{escape(_colours())}</style>" * (not self._for_page),
                 '<defs><marker id="tip" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '
                 'markerHeight="7" orient="auto"><path class="tip" d="M0 0L8 4L0 8z"/></marker>'
@@ -152,14 +153,16 @@ class Canvas:
             self._shapes.append("</g>")
 
     def _shape(self, words: str, hint: str = "") -> None:
-        title = f"<title>{escape(hint)}</title>" if hint else ""
+        title = f"<title>{_escaped(hint)}</title>" if hint else ""
         name = words.split(" ", 1)[0]
         self._shapes.append(f"<{words}>{title}</{name}>" if title else f"<{words}/>")
 
     def text(self, x: float, y: float, words: str, style: str) -> None:
         """Write one line; ``y`` is its base line."""
         classes = quoteattr(style)
-        self._shapes.append(f'<text x="{x:.1f}" y="{y:.1f}" class={classes}>{escape(words)}</text>')
+        self._shapes.append(
+            f'<text x="{x:.1f}" y="{y:.1f}" class={classes}>{_escaped(words)}</text>'
+        )
 
     def box(self, x: float, y: float, w: float, h: float, style: str, *, hint: str) -> None:
         """Paint a box with a coloured left edge."""
@@ -258,3 +261,8 @@ def _start(name: str, inputs: str) -> Figure:
         canvas.text(x + width / 2, y + 38, inputs, "small middle")
 
     return Figure(width, 50, width / 2, ends=False, paint=paint)
+
+
+def _escaped(text: str) -> str:
+    """Return text as XML character data, which cannot hold control characters even as references."""
+    return escape(visible(text, keep="\n\t"))

@@ -29,6 +29,7 @@ from raftoral.replay.context import ActivityContext, attempt_context, for_next_a
 from raftoral.replay.failures import as_error, raised
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import visible
+from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.crossing import Crossing
 from raftoral.runtime.execution.tally import Tally
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.activities")
+log.addFilter(escape_record)
 
 GRACE_S: Final = 5.0
 """How long an attempt that was asked to end may go on."""

@@ -43,7 +43,9 @@ from raftoral.replay.history import (
     sealed_in,
 )
 from raftoral.replay.interpreter import Replay, undone_otherwise
+from raftoral.replay.text import visible
 from raftoral.replay.waits import SignalWait, UpdateWait
+from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import stuck
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
@@ -67,6 +69,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.port import Port
 
 log = logging.getLogger("raftoral.executor")
+log.addFilter(escape_record)
 
 SLICE_S: Final = 0.005
 """How long runs are looked at in one turn of the loop; the one begun last may take longer."""
@@ -661,7 +664,7 @@ class Executor:
         log.info(
             "run %s: %s",
             run.id,
-            "encrypted" if run.encrypted else line.text,
+            "encrypted" if run.encrypted else visible(line.text),
             extra={**_about(run), "step": line.path},
         )
 

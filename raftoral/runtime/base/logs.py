@@ -1,0 +1,27 @@
+"""Keeps the control characters in an application's values out of log records, whichever handler formats them."""
+
+from __future__ import annotations
+
+from traceback import format_exception
+from typing import TYPE_CHECKING
+
+from raftoral.replay.text import visible
+
+if TYPE_CHECKING:
+    import logging
+
+
+def escape_record(record: logging.LogRecord) -> bool:
+    """A filter for a logger: escapes arguments and the traceback, except for their line breaks and tabs."""
+    if isinstance(record.args, tuple):
+        record.args = tuple(map(_escaped, record.args))
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        # Formatters print this text in place of their own rendering of `exc_info`.
+        trace = "".join(format_exception(error)).rstrip("\n")
+        if (escaped := visible(trace, keep="\n\t")) != trace:
+            record.exc_text = escaped
+    return True
+
+
+def _escaped(value: object) -> object:
+    return visible(value, keep="\n\t") if isinstance(value, str) else value
