@@ -37,7 +37,7 @@ def free_hundreds(*ends: int) -> tuple[str, str]:
 
 def test_the_application_in_the_readme_runs_as_it_stands(tmp_path: Path) -> None:
     """The text greets once, and run again it gives the recorded result without a second mail."""
-    blocks = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
+    blocks = re.findall(r"```python[^\n]*\n(.*?)```", README.read_text(), re.DOTALL)
     (text,) = [block for block in blocks if "asyncio.run(main())" in block]
     (tmp_path / "app.py").write_text(text)
 
