@@ -53,7 +53,7 @@ class UsageError(RaftoralError):
 
 
 class InvalidInput(UsageError):
-    """A value does not fit its declared type, or has a type that cannot be stored."""
+    """A value does not match its declared type, or has a type that cannot be stored."""
 
     code = "invalid_input"
 

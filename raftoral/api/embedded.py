@@ -179,7 +179,7 @@ class BlockingNode(BlockingCalls):
         atexit.register(self._end, self._process)
 
     def stop(self) -> None:
-        """Stop the node. Runs go on elsewhere, or here after the next start."""
+        """Stop the node. Runs continue elsewhere, or here after the next start."""
         atexit.unregister(self._end)
         self._deferred = False
         if self._loop is not None and not self._is_forked():

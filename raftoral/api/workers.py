@@ -174,7 +174,7 @@ class Holder:
 
 
 class SharedNode(node.Node):
-    """A node whose data folder several processes may have: it is the node, or asks the process that is."""
+    """A node whose data folder several processes may share: it is the node, or calls the process that is."""
 
     shared = True
     """Whether this process may be one of several. A command that starts a node means a new one."""
@@ -189,7 +189,7 @@ class SharedNode(node.Node):
     _holder: Holder | None = None
     """The process that was the node when this one started, and the ones that follow it."""
     _asks = False
-    """Whether this process is not the node, and asks the holder."""
+    """Whether this process is not the node, and calls the holder."""
     _successor: asyncio.Task[None] | None = None
 
     async def _enter(self) -> None:
@@ -308,7 +308,7 @@ class SharedNode(node.Node):
         return await super()._serve()
 
     async def stop(self) -> None:
-        """See `raftoral.runtime.node.Node.stop`. A process that asks another one is ready at once."""
+        """See `raftoral.runtime.node.Node.stop`. A process that only calls the node returns at once."""
         if self._process != os.getpid():
             return  # In a forked process nothing is left to stop.
         successor, self._successor = self._successor, None
@@ -339,7 +339,7 @@ class SharedNode(node.Node):
         return super().id if asked is None else asked.node
 
     async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
-        """Leave the cluster for ever, then stop this node; only the process that is the node can do so.
+        """Leave the cluster permanently, then stop this node; only the process that is the node can do so.
 
         Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
         then continues to leave.

@@ -80,13 +80,13 @@ class AsyncClient(_Remote):
     what is deployed.
 
     - ``url``: a node's HTTP API, ``unix:PATH`` for one on this machine, or a list of nodes of one cluster:
-      the client asks the next one if a node does not answer or cannot serve.
+      the client tries the next one if a node does not respond or cannot serve.
     - ``token``: from `raftoral tokens create`; by default ``RAFTORAL_TOKEN``. A Unix socket needs none.
     - ``tls``: a folder with the ``ca.crt`` to trust, and perhaps a certificate from `raftoral certs client`; by
       default ``RAFTORAL_CLIENT_TLS``, else the usual public authorities.
-    - ``timeout``: the longest time for one answer in seconds, without the time that a run takes.
+    - ``timeout``: the longest time for one response in seconds, without the time that a run takes.
     - ``patience``: for so many seconds a request is repeated while no node can serve, as during an election or
-      a restart. If no node has ever answered, `Unavailable` is raised at once.
+      a restart. If no node has ever responded, `Unavailable` is raised at once.
     - ``transport``: a transport of httpx that sends the requests, for tests.
     """
 
@@ -108,7 +108,7 @@ class AsyncClient(_Remote):
 
     @property
     def url(self) -> str:
-        """The URL of the node that is asked."""
+        """The URL of the node that is called."""
         return self.http.url
 
     async def close(self) -> None:
@@ -156,7 +156,7 @@ class Client(BlockingCalls):
 
     @property
     def url(self) -> str:
-        """The URL of the node that is asked."""
+        """The URL of the node that is called."""
         return self.node.http.url
 
     def close(self) -> None:

@@ -116,7 +116,7 @@ def in_order(members: Iterable[Any]) -> list[Any]:
 def register_type(
     kind: type[T], stored: type[S], write: Callable[[T], S], read: Callable[[S], T]
 ) -> None:
-    """Say how objects of a class are stored that Raftoral does not know, wherever they stand.
+    """Define how to store objects of a class that Raftoral does not know, at any depth.
 
     ``write`` turns one into a value of the type ``stored``, and ``read`` turns that back::
 

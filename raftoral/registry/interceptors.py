@@ -34,7 +34,7 @@ class Sending(NamedTuple):
 
 
 class Attempting(NamedTuple):
-    """One attempt of a step; ``generation`` is the one that the run's history began with."""
+    """One attempt of a step; ``generation`` is the one that the run's history started with."""
 
     run: str
     workflow: str
@@ -62,7 +62,7 @@ class Interceptor:
         return nullcontext()
 
     def ended(self, history: HistoryView) -> None:
-        """Take the committed history of a run that has ended or begun anew; called in a thread, on its owner.
+        """Take the committed history of a run that has ended or continued as new; called in a thread, on its owner.
 
         If the owner is lost within a minute, another member repeats the call. What it raises is logged.
         """

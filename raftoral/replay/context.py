@@ -99,7 +99,7 @@ class ActivityContext:
         """Return the key that stays the same when this step is attempted again.
 
         It is the step's own, or else ``run id/generation/path``, and inside a part the name of that
-        behind it: a service that remembers it does the work once.
+        after it: a service that deduplicates by it does the work once.
         """
         key = self.key or f"{self.run_id}/{self.generation}/{self.path}"
         return f"{key}/{self.part}" if self.part else key

@@ -221,8 +221,8 @@ class RunCalls(Performing):
         removed after its retention time. You can repeat the call with the same ``request``: it starts
         one run under every policy.
 
-        With a ``queue`` the run waits there until the limits let it begin, and counts until it has ended;
-        `resume` lets it begin at once. ``key`` and ``priority`` are those of `Compute.queue`. A `Queue` that the
+        With a ``queue`` the run waits there until the limits let it start, and counts until it has ended;
+        `resume` starts it at once. ``key`` and ``priority`` are those of `Compute.queue`. A `Queue` that the
         node's registry lacks is declared with its limits. In a queue that has no limits yet, the run waits for them.
 
         Raises `DefinitionRefused` for a new run if the version is deployed with other code than
@@ -273,7 +273,7 @@ class RunCalls(Performing):
     async def show(self, id: str, *, local: bool = False) -> RunView:
         """Return the state of a run; ``local`` reads this node's own copy, which may be old.
 
-        If most nodes of the run's group do not answer, a node shows its copy: ``unconfirmed`` is True then.
+        If most nodes of the run's group do not respond, a node shows its copy: ``unconfirmed`` is True then.
         Raises `UnknownRun`, or `ResultExpired` if the run was removed after its retention time.
         """
         return await self._perform(ops.runs.Show(id, local=local))
@@ -293,7 +293,7 @@ class RunCalls(Performing):
         """Send a signal to a run. You can send it again with the same ``id``: it arrives once.
 
         Raises `InvalidInput` if the workflow has no signal with this name, or if ``payload`` does not
-        fit the declared type, and `UnknownRun` if the run does not exist (yet).
+        match the declared type, and `UnknownRun` if the run does not exist (yet).
         """
         await self._perform(ops.runs.Signal(run_id, signal, payload, id, by))
 
@@ -308,12 +308,12 @@ class RunCalls(Performing):
         by: str = "",
         returns: Any = Any,
     ) -> Any:
-        """Send an update to a run and return its answer. The run handles the same ``id`` once.
+        """Send an update to a run and return its response. The run handles the same ``id`` once.
 
-        ``returns`` is the type of the answer; without it, objects in the answer are plain data.
+        ``returns`` is the type of the response; without it, objects in the response are plain data.
 
         Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects it,
-        `RunEnded` if the run ends before it answers, and `TimeoutError` after ``timeout`` seconds.
+        `RunEnded` if the run ends before it responds, and `TimeoutError` after ``timeout`` seconds.
         """
         answer = await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
         return result_as(answer, returns)
@@ -324,7 +324,7 @@ class RunCalls(Performing):
         """Cancel a run: `Cancelled` is raised at the step where it waits; it cleans up and ends.
 
         You can repeat `cancel`, `terminate`, `pause` and `resume` with the same ``request``: each
-        takes effect once. A run remembers the last 64 of these ids. ``by`` is who asks: `show` lists it
+        takes effect once. A run remembers the last 64 of these ids. ``by`` names the caller: `show` lists it
         under ``actions``, for these calls and for `signal`, `update`, `skip` and `retry`.
         """
         await self._perform(ops.runs.Cancel(id, reason, request, by))
@@ -362,7 +362,7 @@ class RunCalls(Performing):
 
         Steps that were compensated are done again; the results of other completed steps stay. If a
         compensation failed, the run continues with that, and then ends with its first error. Failed child
-        runs are retried too. A step that is attempted again keeps its idempotency key, unless you ask for
+        runs are retried too. A step that is attempted again keeps its idempotency key, unless you request
         ``new_keys``. All failures that the run did not recover from are retried at once, and the deadlines and
         timeouts of open steps start again. `UsageError` if the run would end the same way again; the message says what to do.
 
@@ -376,7 +376,7 @@ class RunCalls(Performing):
     ) -> Run[Any]:
         """Start a new run with the first ``position`` events of another one; return its handle.
 
-        It continues from there, with the same version or with another one that fits these events.
+        It continues from there, with the same version or with another one that replays these events.
         """
         return Run(self, await self._perform(ops.runs.Fork(id, position, new_id, version)))
 
@@ -397,7 +397,7 @@ class RunCalls(Performing):
         await self._perform(ops.runs.FailCallback(token, *failure[:3]))
 
     async def beat_callback(self, token: str) -> None:
-        """Send a heartbeat for the callback with this ``token``: the work on it goes on."""
+        """Send a heartbeat for the callback with this ``token``: the work on it continues."""
         await self._perform(ops.runs.BeatCallback(token))
 
     async def query(
@@ -405,7 +405,7 @@ class RunCalls(Performing):
     ) -> Any:
         """Run a query of the workflow on the committed cells of a run, and return its result.
 
-        The answer may be slightly old; with ``consistent`` it includes every change made before
+        The result may be slightly stale; with ``consistent`` it includes every change made before
         this call. Raises `UnknownQuery`, which lists the queries, or `QueryFailed` if the query
         itself raises. ``returns`` is as for `update`.
         """
@@ -416,11 +416,11 @@ class RunCalls(Performing):
     ) -> HistoryView:
         """Return the history of a run; ``local`` reads this node's own copy, which may be old.
 
-        A run begins a new ``generation`` (counted from 0) when it continues as new, is retried or is
+        A run starts a new ``generation`` (counted from 0) when it continues as new, is retried or is
         replaced; None is the newest. Earlier ones are kept for the retention time of the run; after it
         this raises `ResultExpired`, which says which generation is the oldest.
 
-        Tokens of callbacks stand in it without their secrets.
+        It shows callback tokens without their secrets.
         """
         return await self._perform(ops.runs.History(id, local, generation))
 
@@ -434,7 +434,7 @@ class RunCalls(Performing):
     def follow(self, id: str, *, generation: int = 0, position: int = 0) -> AsyncIterator[Steps]:
         """Yield the events of a run as they are recorded, in batches, until the run has ended.
 
-        Begins at ``position`` of ``generation``, or at the start of the next one that exists.
+        Starts at ``position`` of ``generation``, or at the start of the next one that exists.
         """
         return self._stream(ops.runs.Follow(id, generation, position))
 
@@ -454,13 +454,13 @@ class RunCalls(Performing):
         return await self._perform(ops.runs.Attention())
 
     def changes(self, *, where: str = "", limit: int = 50) -> AsyncIterator[list[RunView]]:
-        """Yield the newest runs that fit a filter of `list`: now, and at most once a second if they have changed."""
+        """Yield the newest runs that match a filter of `list`: now, and at most once a second if they have changed."""
         return self._stream(ops.runs.Changes(where, limit))
 
     async def stops(
         self, id: str, first: int | None = None, last: int | None = None, *, whole: bool = False
     ) -> ReplayView:
-        """Replay a run, and return where it stood and with which values after the events ``first`` to ``last``.
+        """Replay a run, and return its positions and values after the events ``first`` to ``last``.
 
         They are counted from 1; the default is the newest alone, and `InvalidInput` is raised for more than 200. Values
         have 200 characters; with ``whole`` those of the first stop have 20,000. Another process does the replay, and
@@ -598,7 +598,7 @@ class ClusterCalls(Performing):
     ) -> DefinitionView:
         """Replace the code of a deployed version; its live runs continue with the new code.
 
-        `raftoral amend` first checks that it fits their histories. ``instead_of`` is the meaning hash
+        `raftoral amend` first checks that their histories replay on it. ``instead_of`` is the meaning hash
         of the code that it replaces; raises `DefinitionRefused` if the version has another one now.
         """
         return (await self._perform(ops.definitions.Amend(definition, instead_of, signature)))[0]
@@ -614,10 +614,10 @@ class ClusterCalls(Performing):
     ) -> list[DefinitionView]:
         """Deploy a `.rwf` file (a `Path`), a `.rwf` text, or a Python workflow of the registry.
 
-        Error messages show ``path`` as the file name of a text. Returns one view for each workflow.
-        Raises `DefinitionRefused` with all mistakes, or if the version exists with other code.
+        Error messages show ``path`` as the file name of a source string. Returns one view for each workflow.
+        Raises `DefinitionRefused` with all diagnostics, or if the version exists with other code.
 
-        With ``percent``, a new version is a canary: it takes that share of the new runs from the first moment.
+        With ``percent``, a new version is a canary: it takes that share of the new runs from the start.
         The cluster rolls it back if more than ``max_failed`` percent of its runs fail or park, once
         ``min_runs`` (20) have. A version that is deployed already keeps its share.
         """
@@ -685,7 +685,7 @@ class ClusterCalls(Performing):
     async def missing(self, definitions: Sequence[Definition]) -> list[dict[int, str]]:
         """Return for each definition why nodes could not run it, by node; an empty text if one could.
 
-        Nodes that do not answer are left out.
+        Nodes that do not respond are left out.
         """
         return await self._perform(ops.definitions.Missing(definitions))
 
@@ -704,7 +704,7 @@ class ClusterCalls(Performing):
         """Make a version ``active``, ``retiring`` or ``removed``.
 
         New runs take the newest active version, or ``percent`` of them do and the others take the one
-        before. To go back, activate the older version: the newer ones retire. Runs go on with the version
+        before. To roll back, activate the older version: the newer ones retire. Runs continue with the version
         that they have. Raises `DefinitionRefused`, for example if a run needs a version that you remove.
         A version with a share keeps its failure limit (see `deploy`) unless you give another.
         """
@@ -737,9 +737,9 @@ class ClusterCalls(Performing):
         return await self._perform(ops.cluster.Nodes())
 
     async def remove_node(self, node: int | str, *, grace: Span | None = None) -> None:
-        """Remove a node, by number or name, from the cluster for ever; `nodes` shows the progress.
+        """Remove a node, by number or name, from the cluster permanently; `nodes` shows the progress.
 
-        Other nodes continue its runs, and a spare node replaces it, even if it does not answer. Its
+        Other nodes continue its runs, and a spare node replaces it, even if it does not respond. Its
         running activities have ``grace`` to end, an hour by default. You can repeat the call, also with
         another ``grace``. Raises `UnknownNode`, or `UsageError` if it is the last node, or if the
         other nodes would have no majority (the message says what to do).
@@ -833,7 +833,7 @@ class AccessCalls(Performing):
 
 
 class Calls(RunCalls, ScheduleCalls, ClusterCalls, AccessCalls):
-    """All that a node can be asked, by its own application or by a client."""
+    """The calls of a node, for its own application and for clients."""
 
 
 def _target(workflow: str | Workflow[Any, Any], version: int | None) -> tuple[str, int | None]:

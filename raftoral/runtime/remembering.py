@@ -44,10 +44,10 @@ def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: A
 
     ``part`` is a name that is the same in each attempt; an attempt can use it once. Parts of a part are
     named inside it. In an activity with ``async def``, await this; in a plain one, it returns the result.
-    While the run is paused, the activity waits behind the part that it does; its time limits go on.
+    While the run is paused, the activity waits after its current part; its timeouts keep running.
 
     Raises `UsageError` outside an activity or for a name that is taken, `LimitExceeded` when the history has
-    no room for more parts, `Unavailable` before the upgrade of all nodes has ended, and `WorkflowFailed` named
+    no capacity for more parts, `Unavailable` before the upgrade of all nodes has ended, and `WorkflowFailed` named
     ``BadResult`` for a result that cannot be stored.
     """
     around = current()

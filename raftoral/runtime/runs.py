@@ -32,8 +32,8 @@ class Run(Generic[R]):
         """Return the result, as the type that a Python workflow declares.
 
         Raises `WorkflowFailed` with the run's failure (named ``Cancelled`` or ``Terminated`` if it
-        was), `RunParked` if it cannot go on by itself, because its code has a bug or no node has it,
-        and `TimeoutError` after ``timeout`` seconds (the run goes on).
+        was), `RunParked` if it cannot continue by itself, because its code has a bug or no node has it,
+        and `TimeoutError` after ``timeout`` seconds (the run continues).
         """
         view = await self._node.wait(self.id, timeout, or_parked=True)
         result: R = result_in(view, self._kind, timeout)
@@ -68,7 +68,7 @@ class Run(Generic[R]):
         timeout: float | None = None,
         returns: Any = Any,
     ) -> Any:
-        """Send an update to the run and return its answer; the run handles the same ``id`` once."""
+        """Send an update to the run and return its response; the run handles the same ``id`` once."""
         return await self._node.update(
             self.id, update, payload, id=id, timeout=timeout, returns=returns
         )

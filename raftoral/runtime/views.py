@@ -20,7 +20,7 @@ else:
 Status: TypeAlias = Literal[
     "running", "paused", "parked", "completed", "failed", "cancelled", "terminated"
 ]
-"""``paused``: its owner begins nothing more until it is resumed. ``parked``: no member of the group
+"""``paused``: its owner starts nothing more until it is resumed. ``parked``: no member of the group
 can go on with the run. Its `reason` says why. The last four are over.
 """
 
@@ -59,7 +59,7 @@ class ErrorView:
 class AttemptView:
     """A step that is being attempted, or waits for its next attempt.
 
-    ``attempt`` began ``running_ms`` ago, or begins in ``next_ms``; both are 0 while the run is paused or
+    ``attempt`` started ``running_ms`` ago, or starts in ``next_ms``; both are 0 while the run is paused or
     parked. ``error`` is the last failure of the step, ``heartbeat`` the last details of an attempt. Before
     its first attempt a step may wait in a ``queue``. ``error_name`` is the name of the last failure alone,
     ``traceback`` has its causes and frames.
@@ -91,7 +91,7 @@ class StandingView:
     """A step that a run waits for, or has failed by. Times are milliseconds since 1970; 0 is none or unknown.
 
     ``kind`` is compute, signal, update, call, callback or sleep, and ``name`` the activity, signal, update or workflow.
-    ``line`` is that of the stored source, or of the Python file. At ``due`` the wait ends, or ``attempt`` begins, one ``of`` so many.
+    ``line`` is that of the stored source, or of the Python file. At ``due`` the wait ends, or ``attempt`` starts, one ``of`` so many.
     ``error`` and ``message`` are the last failure. Before its first attempt a step may wait in a ``queue``.
     """
 
@@ -130,14 +130,14 @@ class ActionView:
 class RunView:
     """One run as its group knows it. Times are milliseconds since 1970 on the group's clock.
 
-    ``events`` counts those of this ``generation``. ``parent`` is the run or schedule that asked for
+    ``events`` counts those of this ``generation``. ``parent`` is the run or schedule that requested
     it. ``attributes`` are the cells that runs are listed by, and their values. ``set_aside`` names the
-    signals that did not fit what the code waited for, and why. ``attempts`` are the steps that are being
+    signals that did not match what the code waited for, and why. ``attempts`` are the steps that are being
     attempted, the first twenty of them; lists of runs leave them out. ``unconfirmed``: the run's group has
     no majority now, so this is the copy of one node, which may be old.
 
     ``standing`` are the first twenty steps that it waits for, or the one that it failed by; a list may lack them for a
-    run that has just begun. Its error is ``declared`` if the workflow lists it under ``raises``. It is paused while it
+    run that has just started. Its error is ``declared`` if the workflow lists it under ``raises``. It is paused while it
     waits in a ``queue``. Only `show` has ``owners`` and ``actions``, the last 32 of each. An ``unassigned`` run is
     parked only until a member of its group is up.
     """
@@ -236,7 +236,7 @@ class SpecView:
     is a cron expression or an interval (`raftoral.runtime.schedules.calendars.Calendar`), by the clock of
     ``zone``. Only times from ``start_at`` to ``end_at`` count (milliseconds since 1970, 0 for no
     bound), and none that is more than ``catch_up_ms`` late (0: however late). ``overlap`` says what
-    happens while the last run goes on: `Overlap`.
+    happens while the last run is still running: `Overlap`.
     """
 
     name: Public[str]
@@ -258,7 +258,7 @@ class SpecView:
 class QueueView:
     """A queue: its limits (None: no limit), and how many calls run and wait now.
 
-    Up to ``rate`` calls begin in any ``per_ms`` milliseconds. One that is not ``declared`` begins nothing.
+    Up to ``rate`` calls start in any ``per_ms`` milliseconds. One that is not ``declared`` starts nothing.
     """
 
     name: Public[str]
@@ -284,8 +284,8 @@ class ScheduleView:
     """One schedule as its group knows it. Times are milliseconds since 1970, 0 for none.
 
     ``current`` is the run that the next one has to wait for, ``waiting_at`` the time of the one that
-    does. ``fired`` counts the runs that it began, ``left_out`` the times that have none, ``missed``
-    those that came while the group had no leader, and whose runs have yet to begin. The list of all schedules
+    does. ``fired`` counts the runs that it started, ``left_out`` the times that have none, ``missed``
+    those that came while the group had no leader, and whose runs have yet to start. The list of all schedules
     has the seven ``recent`` runs of each, the newest last. ``warning`` says how its times differ from what
     ``when`` and ``zone`` suggest, if they do.
     """
@@ -404,7 +404,7 @@ class DefinitionView:
     """One deployed version. ``new`` says whether this call added it.
 
     New runs take the newest version whose ``state`` is ``active``, or ``percent`` of them do. One that is
-    ``retiring`` takes none, and its runs go on. ``by`` said so ``at`` (milliseconds since 1970, 0 if that
+    ``retiring`` takes none, and its runs continue. ``by`` said so ``at`` (milliseconds since 1970, 0 if that
     is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed,
     as text; ``replays`` has the same as fields, unless a release up to 0.3 stored it.
 
@@ -434,13 +434,13 @@ class DefinitionView:
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """One node of the cluster, seen from the node that answers.
+    """One node of the cluster, seen from the responding node.
 
     ``groups`` are those that have it as a member or are meant to; ``leaving``: it is on its way out;
-    ``in_memory``: it has no data folder; ``stopped``: it was told to stop, less than a minute ago.
+    ``in_memory``: it has no data folder; ``stopped``: it was stopped, less than a minute ago.
     ``release`` is the one that it runs, or ran when it was last heard; empty if that is not known.
     ``wrong_clock_ms`` is how far its clock is ahead of the median of all, if so far that the node leads
-    nothing; else 0. ``disk_free`` and ``disk_size`` are bytes, 0 if it has no disk or has not told yet. Its
+    nothing; else 0. ``disk_free`` and ``disk_size`` are bytes, 0 if it has no disk or has not reported yet. Its
     certificate, and that of its authority, end at ``certificate_until`` and ``authority_until``
     (milliseconds since 1970, 0 for none). ``gaps`` says which Python workflows its application lacks, and which
     function differs, where it has other code than was deployed.
@@ -471,12 +471,12 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """One Raft group, seen from the node that answers (``member`` False: from afar).
+    """One Raft group, seen from the responding node (``member`` False: as a non-member).
 
     ``meant`` are the nodes that are to be its voters; while they differ from ``members``, it changes.
     ``difference`` says which members have another state than the others; empty if none is known.
-    From afar, what only members know is 0 if none of them answers. ``behind`` is how many committed entries
-    each of the members and then of the learners lacks, as the leader knows it; empty if it does not answer.
+    On a non-member, what only members know is 0 if none responds. ``behind`` is how many committed entries
+    each of the members and then of the learners lacks, as the leader knows it; empty if it does not respond.
     ``undeclared_queues`` are its queues in which work waits because they have no limits yet.
     """
 
@@ -523,7 +523,7 @@ class ClusterView:
     """The cluster as one node sees it.
 
     ``waiting`` says what this node waits for before it can serve requests; empty if it can. ``plan``
-    says which place moves next between nodes, and why. ``warnings`` begin with the worst. ``format`` is what
+    says which replica moves next between nodes, and why. ``warnings`` start with the worst. ``format`` is what
     nodes write now (`raftoral.formats`); ``upgrade`` says what is left to do to get to a newer one, if some node
     reads one. ``replicas`` is how many voters each execution group is to have. ``survives`` is how many more
     nodes may fail now, whichever they are, without stopping a group: -1 if one has no majority, None from a node
@@ -610,7 +610,7 @@ class AttentionView:
 class WorkflowView:
     """A deployed version for people and forms.
 
-    ``source`` begins at ``first_line`` of ``file``. ``schemas`` has the JSON schemas of input, result, signals and
+    ``source`` starts at ``first_line`` of ``file``. ``schemas`` has the JSON schemas of input, result, signals and
     updates, and their components. ``picture`` is SVG without styles, and empty if the workflow cannot be drawn.
     """
 
@@ -627,9 +627,9 @@ class WorkflowView:
 
 @dataclass(frozen=True, slots=True)
 class BranchView:
-    """Where the workflow or one of its branches stands: a ``place`` (``line:column``), and the step that it ``asks`` for.
+    """The position of the workflow or one of its branches: a ``place`` (``line:column``), and the step that it ``asks`` for.
 
-    ``values`` are its variables as texts; those of a branch only if the workflow itself has other ones.
+    ``values`` are its variables as strings; those of a branch only if the workflow itself has other ones.
     """
 
     name: Public[str]
@@ -678,7 +678,7 @@ class LaneView:
 class ReplayView:
     """Some ``stops`` of a run that has so many ``events``, and what is true of all of them.
 
-    ``reached`` says after how many events the code first came to each place; with ``!`` behind it, raised an error there.
+    ``reached`` says after how many events the code first came to each place; with ``!`` after it, raised an error there.
     ``failures`` are the first positions that have a mark. ``problem`` says why places and values are missing, if they are;
     ``fault`` is its kind: encrypted, no_code, raised or diverged.
     """

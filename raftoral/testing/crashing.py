@@ -73,10 +73,10 @@ def crash_at_every_event(
 
 
 def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[str]:
-    """Run a test block again for each event of ``whole``, its run as it is, with a crash behind it.
+    """Run a test block again for each event of ``whole``, its run as it is, with a crash after it.
 
     Yields once a run: how it left the history or the time of ``whole``, empty if it did not. An
-    attempt that the crash has lost is answered as it was, when it would have been; one that may be
+    attempt that the crash has lost gets the same outcome, when it would have been; one that may be
     made once only ends in ``Interrupted`` by its own promise, which is no difference.
     """
     for number, (run, event) in enumerate(whole.settled, 1):

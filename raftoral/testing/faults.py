@@ -45,7 +45,7 @@ def fault_trial(
 
     Those are the errors that the activity declares, and Unavailable. Yields once a run: what is
     wrong with it, empty if it ends well, with an error that its workflow declares, or with one of the
-    language. The mock of a failed attempt answers the next one. What a test sends to a callback that
+    language. The mock of a failed attempt is used for the next one. What a test sends to a callback that
     is not open yet arrives when it opens. ``coverage`` notes what is reached.
     """
     units = [load(unit.ir).unit for unit in compiled.units]

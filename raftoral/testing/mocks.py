@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class Takes:
     """What a mocked activity gives, and how long it takes on the world's clock.
 
-    ``beats`` are the moments, counted from its beginning, at which it sends a heartbeat.
+    ``beats`` are the times, counted from its start, at which it sends a heartbeat.
     """
 
     span: Span

@@ -45,7 +45,7 @@ Tests: TypeAlias = "Workflow[..., R] | Definition"
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """A signal that is sent ``after`` that time, counted from the beginning of the run."""
+    """A signal that is sent ``after`` that time, counted from the start of the run."""
 
     name: str
     payload: Any = None
@@ -54,7 +54,7 @@ class Signal:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An update that is sent ``after`` that time, counted from the beginning of the run."""
+    """An update that is sent ``after`` that time, counted from the start of the run."""
 
     name: str
     payload: Any = None
@@ -62,7 +62,7 @@ class Request:
 
 
 class InTurn:
-    """A mock that gives one outcome after the other; the last one goes on for ever.
+    """A mock that gives one outcome after the other; the last one repeats.
 
     Each outcome is what a mock may be: a value, an exception, a function, or `Takes`.
     """
@@ -79,7 +79,7 @@ class Tested(Generic[R]):
 
     ``times`` say when each event of the history was settled.
 
-    ``status`` is ``completed``, ``failed``, ``cancelled``, or ``running`` if nothing could go on; then
+    ``status`` is ``completed``, ``failed``, ``cancelled``, or ``running`` if nothing could continue; then
     ``waits`` says what it waits for. ``clock`` is when it came to rest.
     """
 

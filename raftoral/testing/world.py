@@ -3,7 +3,7 @@
 Owns `World`. It is no imitation: the state machine, the replay and the owner's core are those of a
 node; what a node does with a disk, a network and threads is done here by calling. So a run here
 has the history that it has on a cluster, and a crash here loses what a crash there may lose: the
-generators, the attempts under way, and nothing that was settled.
+generators, the attempts in flight, and nothing that was settled.
 """
 
 from __future__ import annotations
@@ -136,8 +136,8 @@ class _Paused(BaseException):
 class World:
     """Runs workflows of a registry, and of `.rwf` definitions, until nothing is left to do.
 
-    ``mocks`` maps names of activities to what stands in for them: a function, an exception to be
-    raised, or a value. ``seed`` decides chance. ``observe`` gets the branches: see `Replay`.
+    ``mocks`` maps names of activities to their replacements: a function, an exception to be
+    raised, or a value. ``seed`` seeds the randomness. ``observe`` gets the branches: see `Replay`.
     """
 
     def __init__(
@@ -290,7 +290,7 @@ class World:
         return pack(stored, floats=True)
 
     def answer(self, run_id: str, update_id: str, returns: Any = Any) -> Any:
-        """Return the answer to an update; raises `WorkflowFailed` if it was refused."""
+        """Return the response to an update; raises `WorkflowFailed` if it was refused."""
         found = mail.answer_of(self._store, RunId(run_id), update_id)
         if found is None:
             raise UsageError(f"run {run_id} has not answered update {update_id}")
@@ -300,7 +300,7 @@ class World:
         return result_as(value, returns)
 
     def cancel(self, run_id: str, reason: str = "") -> None:
-        """Ask a run to stop."""
+        """Request the cancellation of a run."""
         self.propose(commands.Cancel(RunId(run_id), reason))
 
     def complete(self, token: str, value: object = None) -> None:
@@ -324,13 +324,13 @@ class World:
 
     # -------------------------------------------------------------- time
     def at(self, after: Span, do: Callable[[], object]) -> None:
-        """Plan to ``do`` something when the clock stands ``after`` later than now."""
+        """Plan to ``do`` something when the clock has advanced by ``after``."""
         self._plans += 1
         moment = Millis(self.clock + millis_of(as_span(after)))
         heapq.heappush(self._planned, (moment, self._plans, do))
 
     def run(self, *, until: Callable[[], bool] | None = None) -> None:
-        """Go on until nothing is left to do, or ``until`` says so; the clock jumps over waits."""
+        """Run until nothing is left to do, or ``until`` says so; the clock jumps over waits."""
         for _ in range(STEPS_MAX):
             if until is not None and until():
                 return
@@ -642,7 +642,7 @@ class World:
         return self._store
 
     def now(self) -> Millis:
-        """Return where the clock stands."""
+        """Return the time of the virtual clock."""
         return self.clock
 
     def chance(self, below: int) -> int:
@@ -670,10 +670,10 @@ class World:
         self._crashing = rejoin
 
     def crash(self, *, rejoin: bool = False) -> None:
-        """Lose all that a killed process loses: generators, and attempts under way.
+        """Lose all that a killed process loses: generators, and attempts in flight.
 
         With ``rejoin`` an attempt that is made again ends when the lost one would have ended, as if
-        it had found the work of that one going on, and its outcome is that of both; otherwise it
+        it had found the work of that one in progress, and its outcome is that of both; otherwise it
         takes its whole time again.
         """
         self._rejoins = rejoin
@@ -718,7 +718,7 @@ class World:
         return runs.times(self._store, RunId(run_id))
 
     def exported(self, run_id: str = "run") -> HistoryView | None:
-        """Return the history of a run with its times and code; None if it has not begun."""
+        """Return the history of a run with its times and code; None if it has not started."""
         if runs.find(self._store, RunId(run_id)) is None:
             return None
         return exported(
@@ -741,7 +741,7 @@ class World:
         return [decode(data) for data in self.history(run_id)]
 
     def result(self, run_id: str = "run", returns: Any = Any) -> Any:
-        """Return what a run ended with; raises its failure, or `UsageError` while it goes on."""
+        """Return what a run ended with; raises its failure, or `UsageError` while it is running."""
         run = self._run(run_id)
         last = decode(runs.last_event(self._store, run))
         if run.live or not isinstance(last, RunEnded):

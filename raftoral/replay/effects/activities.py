@@ -66,7 +66,7 @@ class RetryPolicy:
     def pause_after(self, attempt: int, spread: int = 0) -> timedelta:
         """Return the pause after failed attempt number ``attempt`` (from 1).
 
-        ``spread`` is what chance chose, from -jitter_percent to +jitter_percent.
+        ``spread`` is the random jitter, from -jitter_percent to +jitter_percent.
         """
         millis = self.first // timedelta(milliseconds=1)
         longest = self.longest // timedelta(milliseconds=1)
@@ -181,7 +181,7 @@ class Activity(Generic[P, R]):
         return bound
 
     def needs_object(self, args: tuple[Any, ...]) -> bool:
-        """Return whether this is a method that is not bound, and ``args`` do not begin with its object."""
+        """Return whether this is a method that is not bound, and ``args`` do not start with its object."""
         return self._owner is not None and not (args and isinstance(args[0], self._owner))
 
     def check_process(self) -> None:

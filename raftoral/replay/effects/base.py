@@ -80,7 +80,7 @@ def check_idempotency_key(key: object) -> str:
 
 
 class Effect(Generic[T]):
-    """One step that a workflow asks for; ``T`` is what it is answered with."""
+    """One step that a workflow requests; ``T`` is the type of its result."""
 
     __slots__ = ()
 

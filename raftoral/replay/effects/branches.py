@@ -239,7 +239,7 @@ class ForEach(_Tolerant[list[R], R], Generic[R]):
     """Run ``body(item)`` for all items at the same time; return the results in the order of the items.
 
     ``by`` gives each item a name, so that the paths of its steps do not depend on the order:
-    with ``ForEach("pages", pages, fetch, by=lambda page: page.id)`` they begin with ``pages[id]``.
+    with ``ForEach("pages", pages, fetch, by=lambda page: page.id)`` they start with ``pages[id]``.
 
     Up to 1,000 items run at once. With a ``limit`` there may be as many items as the history has room
     for: 20,000 events, of which each step takes one.

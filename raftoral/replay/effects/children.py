@@ -135,7 +135,7 @@ class ContinueAsNew(Effect[NoReturn]):
     """Start the run again with a new input and an empty history, under the same id.
 
     Signals that were not received are kept. Timers, callbacks and cells are dropped, and children
-    are closed by their policy. It ends the code, like ``return``, and cannot stand in a branch:
+    are closed by their policy. It ends the code, like ``return``, and is not allowed in a branch:
     ``return (yield from ContinueAsNew(total))``.
     """
 

@@ -72,7 +72,7 @@ _NO_OPTIONS: Final = Options()
 
 
 class Compute(Effect[T]):
-    """Have the owner run an activity once; every node is answered with the recorded result.
+    """Have the owner run an activity once; every node gets the recorded result.
 
     ``Compute("payment", charge, order, amount)``: key, function, its arguments. The function may
     be plain (it runs in a thread) or async (it runs on the application's loop). The options are
@@ -167,7 +167,7 @@ class Compute(Effect[T]):
     def at_most_once(self) -> Compute[T]:
         """Return this effect without a second attempt, even if the owner is lost.
 
-        The attempt is recorded before it begins. If the owner is lost then, the step fails with
+        The attempt is recorded before it starts. If the owner is lost then, the step fails with
         ``Interrupted``, since it is unknown how far it came. Only a `retry` that names this failure
         (``only=("Interrupted",)``) makes another attempt, which is recorded first as well.
         """
@@ -191,15 +191,15 @@ class Compute(Effect[T]):
         return self._with(token=check_idempotency_key(key))
 
     def compensate(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Compute[T]:
-        """Return this effect with the activity that takes it back, for the `Saga` around it.
+        """Return this effect with the activity that compensates it, for the `Saga` around it.
 
-        The arguments are fixed now; `RESULT` among them stands for what this step results in. It is
+        The arguments are fixed now; `RESULT` among them is replaced by this step's result. It is
         attempted until it succeeds, or until ``raftoral skip`` ends it.
         """
         return self._with(undo=invocation_of(fn, args, kwargs))
 
     def undone_by(self, make: Callable[[T], Compute[Any]]) -> Compute[T]:
-        """Return this effect with what takes it back, made of its result once it is done.
+        """Return this effect with a compensation that is built from its result once it is done.
 
         ``make`` is pure; the retries and limits of the `Compute` that it returns are kept. One
         without `retry` is attempted until it succeeds. If the step timed out, or its node was lost,
@@ -225,7 +225,7 @@ class Compute(Effect[T]):
 
     @classmethod
     def of(cls, key: str | None, call: Invocation, options: Options | None = None) -> Compute[Any]:
-        """Return the effect that asks for ``call``; for front ends and compensations."""
+        """Return the effect that requests ``call``; for front ends and compensations."""
         other: Compute[Any] = Compute.__new__(Compute)
         other.key, other.call, other.options = key, call, options or Options()
         return other

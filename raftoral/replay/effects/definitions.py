@@ -93,16 +93,16 @@ def workflow(
     """Make a generator function the workflow ``name`` of that version.
 
     ``queries`` are pure functions of the run's committed cells (a map from path to value), which
-    any member of its group answers without running the workflow. ``search`` names the cells whose
+    any member of its group evaluates without running the workflow. ``search`` names the cells whose
     values runs can be listed by.
 
-    What is sent to a run is refused if it does not fit. The names and types of signals and updates are
+    What is sent to a run is refused if it does not match its type. The names and types of signals and updates are
     read from the code: ``ReceiveSignal("approve", Approval)``. Where the code computes a name or a
     type, ``signals={"approve": Approval}`` and ``updates`` say it; then any name that neither they nor
     the code have is refused.
 
     ``raises`` lists the exceptions by which the code ends a run on purpose, beside `WorkflowFailed`.
-    Any other one is a bug: the run is parked where it is, and goes on with amended code.
+    Any other one is a bug: the run is parked where it is, and resumes with amended code.
 
     ``retention`` says how long the history and the result of a run are kept after its end,
     ``id_retention`` for how long no other run can have its id, which is never less. Without them it

@@ -64,12 +64,12 @@ class Queue:
     """Limits for all calls in the cluster that wait in the queue ``name``.
 
     ``Queue("emails", concurrency=10, rate=100, per="1m", per_key=1)``: at most 10 calls run at once, 100
-    begin in any minute, and 1 runs for each key, such as a customer. None: no such limit. An
+    start in any minute, and 1 runs for each key, such as a customer. None: no such limit. An
     activity gets its queue by ``@activity("send", queue=emails)``, one call by
     ``Compute("mail", send, order).queue(emails, key=order.customer)``.
 
     What is set while the cluster runs (`raftoral queues set`) holds until the code declares other limits than
-    before. `UsageError` for limits that nobody can keep.
+    before. `UsageError` for invalid limits.
     """
 
     name: str

@@ -73,7 +73,7 @@ class ReceiveSignal(Effect[T]):
 
 
 class Update(Effect[T]):
-    """Wait for the next update with this name, answer its sender, and return its value.
+    """Wait for the next update with this name, respond to its sender, and return its value.
 
     ``Update("add", Item, check)``: ``check`` is a pure function of the value, an ``Item``. The sender
     gets what it returns. If it raises, the update is rejected and the run continues to wait.
