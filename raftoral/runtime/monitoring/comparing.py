@@ -83,14 +83,15 @@ class Comparing:
             for task in taking.values():
                 task.cancel()
             raise
-        member.hold(0)
-        self._host.schedule()
         names = {}
         for each, task in taking.items():
             if not task.done():
                 task.cancel()
             elif task.exception() is None:
                 names[each] = task.result()
+        # Last: this raises if the node leads no longer, and every task must have been collected by then.
+        member.hold(0)
+        self._host.schedule()
         digests = await asyncio.gather(
             *(call(each, "backup.digest", [name], extra_s=DIGEST_S) for each, name in names.items())
         )

@@ -1,0 +1,32 @@
+"""The comparison of replicas when its leader is deposed."""
+
+import asyncio
+import gc
+from unittest.mock import Mock
+
+import pytest
+
+from raftoral.errors import NotLeader, Unavailable
+from raftoral.runtime.monitoring.comparing import Comparing
+
+
+def test_a_deposed_leader_leaves_no_failed_calls_behind(caplog):
+    """Otherwise asyncio logs an error with a traceback for each member."""
+
+    async def call(*_):
+        raise Unavailable("the group has continued")
+
+    async def main():
+        group = Mock(**{"raw.conf.members.return_value": [2, 3]})
+        group.hold = lambda seconds: (7, 1) if seconds else _deposed()
+        comparing = Comparing(Mock(call=call, node=1), Mock(groups={1: group}))
+        with pytest.raises(NotLeader):
+            await comparing.compare(1)
+
+    asyncio.run(main())
+    gc.collect()
+    assert "never retrieved" not in caplog.text
+
+
+def _deposed():
+    raise NotLeader(2)
