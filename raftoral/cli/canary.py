@@ -72,9 +72,9 @@ def compare(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Compare a version with the one before, by the runs that started since its share was set.
+    """Compare the runs of a version with those of the one before.
 
-    Parked runs count as failed. Exit code 0: within the limit, or there is none; 1: beyond it; 5: too early.
+    Only runs count that started since its share was set. Parked runs count as failed. Exit code 0: within the limit, or there is none; 1: beyond it; 5: too early.
     """
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.views import DefinitionView
 
-app = typer.Typer(help="List and compare the versions of workflows; promote one, or roll back.")
+app = typer.Typer(help="List the versions of workflows, or go back to one.")
 
 Version = Annotated[
     str, typer.Argument(metavar="NAME@VERSION", help="For example order@2.", show_default=False)
@@ -149,9 +149,9 @@ def activate(
     note: Note = "",
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Send new runs to a version: promote a canary, change its share, or roll back to an older one.
+    """Send new runs to a version, or a share of them.
 
-    Newer versions retire. Live runs stay on their version.
+    That promotes a canary, or rolls back to an older version: newer ones retire. Live runs stay on their version.
     """
     name, number = name_and_version(version)
     with client(node) as http:

@@ -140,7 +140,9 @@ class FakeNode(AnyType):
         if self.failing is not None:
             raise self.failing
 
-    async def deploy(self, what: str, *, path: str = "<text>") -> list[DefinitionView]:
+    async def deploy(
+        self, what: str, *, path: str = "<text>", **_share: object
+    ) -> list[DefinitionView]:
         """Refuse a text that says ``broken``."""
         self._check()
         if "broken" in what:
@@ -291,7 +293,7 @@ class FakeNode(AnyType):
             self.others = [replace(v, leaving=True) for v in self.others if self.looks > 0]
         return [this, *self.others]
 
-    async def remove_node(self, node: int | str) -> None:
+    async def remove_node(self, node: int | str, *, grace: object = None) -> None:
         """Keep who is to leave."""
         self._check()
         if str(node) not in ("1", "2", "b"):

@@ -110,8 +110,15 @@ def takes_nothing_new_before_it_is_full(disk: Path) -> None:
         assert len(alone.record.signalled) > 3
         assert refusal["code"] == "disk_full", alone.node.log.read_text()
         assert "disks are almost full: node 1 (" in refusal["message"]
-        status = alone.client.get(f"{alone.node.url}/v1/status").json()
-        assert "disk_full" in [each["code"] for each in status["warnings"]]
+        with other.open("ab") as file:  # RocksDB may free some space at any moment: take it.
+            until = time.monotonic() + 15
+            while True:
+                status = alone.client.get(f"{alone.node.url}/v1/status").json()
+                if "disk_full" in [each["code"] for each in status["warnings"]]:
+                    break
+                assert time.monotonic() < until, status["warnings"]
+                file.write(bytes(256 * 1024))
+                time.sleep(0.2)
         other.unlink()
         body = {"name": "chaos.steps", "input": {"turns": 1, "millis": 1}}
         until = time.monotonic() + 15

@@ -102,6 +102,13 @@ def _paused(world: World) -> None:
     _waiting(world)
 
 
+def _retried(world: World) -> None:
+    run = RunId("run")
+    world.at("2s", lambda: world.propose(commands.Terminate(run, "an outage")))
+    world.at("1h", lambda: world.propose(commands.RetryRun(run, 0, thorough=True)))
+    _waiting(world)
+
+
 def _undone(world: World) -> None:
     run = RunId("run")
     world.at("1h", lambda: world.propose(commands.SkipStep(run, "undo/room", "by hand")))
@@ -158,6 +165,7 @@ SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "waiting": partial(recorded, "golden.waiting", ["x"], plan=_waiting),
     "cancelled": partial(recorded, "golden.waiting", ["x"], plan=_cancelled),
     "terminated": partial(recorded, "golden.waiting", ["x"], plan=_paused),
+    "retried": partial(recorded, "golden.waiting", ["x"], plan=_retried),
     "branches": partial(recorded, "golden.branches", [["a", "b", "c"]]),
     "restarted": partial(recorded, "golden.restarting", [0], generation=0),
     "generation": partial(recorded, "golden.restarting", [0]),

@@ -210,7 +210,7 @@ def test_clauses_become_the_policy_of_the_compute() -> None:
 
 
 def test_a_limit_names_the_queue_in_which_each_attempt_waits() -> None:
-    """With what it counts by, which must be a key as others are."""
+    """With what it counts by, which may be any text."""
     text = """
 activity mails.send(to: string) timeout 1s idempotent
 workflow w version 1 (to: string) {
@@ -222,8 +222,9 @@ workflow w version 1 (to: string) {
     drive.result()
     places = [one.options.place for one in drive.effects if isinstance(one, Compute)]
     assert places == [Place("emails", "ann"), Place("others")]
-    with pytest.raises(WorkflowFailed, match="the key of a queue has 1 to"):
-        Drive(text, ["a/b"], {}).result()
+    drive = Drive(text, ["a/b"], {"mails.send": lambda _to: None})
+    drive.result()
+    assert drive.effects[0].options.place == Place("emails", "a/b")
 
 
 FAILING = """

@@ -145,6 +145,7 @@ class SimNode:
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Take note of them: here everyone may reach everyone."""
         self.peers = peers
+        self.transport.set_peers(peers)
 
     # -------------------------------------------------------------- what it sees
     @property
