@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from raftoral.system import after_fork
+
 _not_for_forks: dict[int, tuple[int, int]] = {}
 """Which file each number was when it was named. What was closed since then is another one, or none."""
 
@@ -37,4 +39,4 @@ def _close() -> None:
     _not_for_forks.clear()
 
 
-os.register_at_fork(after_in_child=_close)
+after_fork(_close)

@@ -41,6 +41,7 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
     callbacks, so only you can read the file. An existing file is never replaced.
     """
     from raftoral.errors import StorageFailed, Unavailable
+    from raftoral.system import sync_file
 
     with client(node) as http:
         try:
@@ -54,7 +55,7 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
                 for part in http.backup():
                     advance(out.write(part))
                 out.flush()
-                os.fsync(there)
+                sync_file(there)
             groups, size = _check(file), file.stat().st_size
         except OSError as error:
             file.unlink()

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from raftoral.client.clients import Client
 from raftoral.errors import RaftoralError, Unavailable
+from raftoral.system import require_unix
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -156,6 +157,7 @@ def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProce
 
 def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
     """Run a demo in a folder of its own; return its exit code. ``keep`` the folder, or remove it."""
+    require_unix("the demo")
     folder = Path(tempfile.mkdtemp(prefix="raftoral-demo-"))
     previous = {number: signal.signal(number, _interrupt) for number in _SIGNALS}
     try:

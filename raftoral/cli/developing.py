@@ -42,9 +42,11 @@ def dev(
     from raftoral.cli.process import until_signal
     from raftoral.cli.reloading import STOP_GRACE_S, develop
     from raftoral.errors import UsageError
+    from raftoral.system import require_unix
 
     logs.set_up("info")
     try:
+        require_unix()
         work = develop(apps[0] if apps else "", texts, data, http)
         asyncio.run(until_signal(work, STOP_GRACE_S))
     except UsageError as error:

@@ -14,6 +14,7 @@ from raftoral.api.embedded import Node
 from raftoral.cli import CUT_OFF, GRACE_S
 from raftoral.errors import NodeRemoved
 from raftoral.registry.apps import load_app
+from raftoral.system import require_unix
 from raftoral.transport.descriptors import raise_limit
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ def run_until_signal(app: str | None, options: dict[str, Any], *, shared: bool =
     with it whatever they do. Until then no other node begins the same steps. If the data folder is ``shared``
     and in use, this process stands by to take it over.
     """
+    require_unix()
     asyncio.run(until_signal(_serve(app, options, shared), options["stop_grace"]))
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, Typ
 import httpx
 
 from raftoral.errors import UsageError
+from raftoral.system import require_unix
 from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class Address(NamedTuple):
 def address_of(url: str) -> Address:
     """Return the address of a node; `UsageError` if ``url`` cannot be one."""
     if url.startswith(UNIX) and (path := url.removeprefix(UNIX)):
+        require_unix("a Unix socket")
         return Address(url, "http://localhost", path)
     try:
         parsed = httpx.URL(url)

@@ -167,7 +167,7 @@ class Engine:
         if tls.key_is_open:
             key = config.tls.key
             text = f"other users of this machine can read the key {key}"
-            hint = f"Say `chmod 600 {key}`"
+            hint = f"Run `chmod 600 {key}`; for a Kubernetes Secret, set `defaultMode: 0400`"
             self.warnings.append(WarningView("key_readable", "warning", text, hint))
             log.warning("%s. %s", text, hint)
         return replace(config, name=tls.name), tls

@@ -30,6 +30,7 @@ from raftoral.runtime.facade import Calls
 from raftoral.runtime.handlers import LocalTransport
 from raftoral.runtime.settings import HTTP, LISTEN, STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.security.tls import TlsFiles
+from raftoral.system import require_unix
 
 if TYPE_CHECKING:
     import threading
@@ -198,6 +199,7 @@ class Node(Calls):
         """
         if workflow is not None or args or options:
             return await super().start(cast("Any", workflow), *args, **options)
+        require_unix()
         if sys.flags.optimize:
             raise UsageError(
                 "a node cannot run with `python -O`, because that disables its safety checks"

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import hmac
 import json
 import os
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CodecFailed, UsageError
+from raftoral.system import locked_folder, sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -173,16 +173,12 @@ def merge_rings(path: Path, other: Path) -> list[str]:
 def _locked(path: Path) -> Iterator[Path]:
     """Yield the file that ``path`` names or links to; concurrent changes take turns, so that none loses a key."""
     real = path.resolve() if path.is_symlink() else path
-    try:
-        folder = os.open(real.parent, os.O_RDONLY)
-    except OSError as error:
-        raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
-    try:
-        with suppress(OSError):  # Some network file systems cannot lock a folder.
-            fcntl.flock(folder, fcntl.LOCK_EX)
+    with ExitStack() as held:
+        try:
+            held.enter_context(locked_folder(real.parent))
+        except OSError as error:
+            raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
         yield real
-    finally:
-        os.close(folder)
 
 
 def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
@@ -200,7 +196,7 @@ def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
     finally:
         with suppress(OSError):
             draft.unlink()
-    _sync_folder(path)
+    sync_folder(path.parent)
 
 
 def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
@@ -223,15 +219,7 @@ def _write(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             json.dump({"digest": digest_key.hex(), "keys": pairs}, file, indent=2)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     except OSError as error:
         raise UsageError(f"cannot create {path}: {error.strerror}") from None
-    _sync_folder(path)
-
-
-def _sync_folder(path: Path) -> None:
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_folder(path.parent)

@@ -19,7 +19,6 @@ write from a damaged one by an identifier stored elsewhere.
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import mmap
 import os
@@ -32,6 +31,14 @@ from zlib import crc32
 from raftoral.errors import StorageFailed, UsageError
 from raftoral.forks import close_in_forks
 from raftoral.storage.records import corruption
+from raftoral.system import (
+    HAS_FDATASYNC,
+    lock_file,
+    require_unix,
+    sync_data,
+    sync_file,
+    sync_folder,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,12 +84,13 @@ class Claim:
         Raises `FolderInUse` if another process has the folder, and `UsageError` or `StorageFailed` if it cannot
         be used.
         """
+        require_unix("a data folder")
         holder = f"{os.getpid()} ({command})" if command else os.getpid()
         try:
             Path(path).mkdir(mode=0o700, exist_ok=True)
             self._file: int | None = os.open(Path(path) / "lock", os.O_RDWR | os.O_CREAT, 0o600)
             try:
-                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(self._file)
                 close_in_forks(self._file)
                 os.ftruncate(self._file, 0)
                 os.pwrite(self._file, f"{holder}\n{note}\n".encode(), 0)
@@ -145,6 +153,10 @@ class Folder:
             if isinstance(error, OSError):
                 raise _refusal(path, error) from error
             raise
+        if not HAS_FDATASYNC:
+            log.info(
+                "on this system, %s survives a crash of the node but not a power failure", path
+            )
         self.synced = self._read_mark()
         """The number of the last write that is known to be synced; 0 for a new folder."""
         self._map = mmap.mmap(self._mark, _MARK_BYTES)
@@ -158,7 +170,7 @@ class Folder:
             self._map[place : place + _SLOT_BYTES] = data + crc32(data).to_bytes(4, "big")
             now = self._clock()
             if now >= self._mark_due:
-                os.fdatasync(self._mark)
+                sync_data(self._mark)
                 self._mark_due = now + MARK_SYNC_SECONDS
         except OSError as error:
             raise StorageFailed(f"cannot write to {self.path}: {error.strerror}") from error
@@ -183,7 +195,7 @@ class Folder:
         data = bytes(8)
         for place in _PLACES:
             os.pwrite(mark, data + crc32(data).to_bytes(4, "big"), place)
-        os.fsync(mark)
+        sync_file(mark)
         draft.rename(path)
         for folder in (self.path, Path(self.path).parent):
             sync_folder(folder)
@@ -214,15 +226,6 @@ class Folder:
         os.close(self._mark)
         self._claim.close()
         raise corruption(self.path, "the file `synced` is not what was written")
-
-
-def sync_folder(path: str | Path) -> None:
-    """Make the names in a folder durable."""
-    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
 
 
 def _refusal(path: str, error: OSError) -> UsageError | StorageFailed:

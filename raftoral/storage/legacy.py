@@ -7,7 +7,6 @@ crash, and the last one renames ``migrating``, which is then the original data f
 
 from __future__ import annotations
 
-import os
 import shutil
 from itertools import count
 from typing import TYPE_CHECKING, Final
@@ -15,8 +14,9 @@ from typing import TYPE_CHECKING, Final
 from raftoral.ids import NodeId
 from raftoral.storage import records
 from raftoral.storage.base import Identity
-from raftoral.storage.folder import MIGRATING, sync_folder
+from raftoral.storage.folder import MIGRATING
 from raftoral.storage.rocks import RocksNodeStore
+from raftoral.system import sync_file, sync_folder
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,7 +58,7 @@ def commit(folder: Path) -> None:
         if (folder / name).exists():
             shutil.copy(folder / name, work / name)
             with (work / name).open("rb") as copy:
-                os.fsync(copy.fileno())
+                sync_file(copy.fileno())
     for each in (work / "new", work, folder):
         sync_folder(each)
     _move(folder / "db", work / "db")

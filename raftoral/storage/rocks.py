@@ -48,6 +48,7 @@ from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption
 from raftoral.storage.wal import Room, cut
+from raftoral.system import after_fork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
@@ -87,7 +88,7 @@ def _end_at_once() -> None:
             system["on_exit"](system["_exit"], None)
 
 
-os.register_at_fork(after_in_child=_end_at_once)
+after_fork(_end_at_once)
 
 
 class RocksDisk:

@@ -102,10 +102,12 @@ def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
             env={
                 **os.environ,
                 "PYTHONHASHSEED": seed,
+                "PYTHONIOENCODING": "utf-8",
                 "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
             },
             capture_output=True,
-            text=True,
+            encoding="utf-8",
+            errors="replace",
             timeout=SECONDS_MAX,
             check=False,
         )

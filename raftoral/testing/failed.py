@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
 from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.effects import Workflow
 from raftoral.runtime.history.rhx import write_rhx
+from raftoral.system import join_words, relative
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
@@ -43,9 +42,9 @@ def keep(title: str, history: HistoryView, code: object) -> str:
         home = (
             function.__module__
             if "." in function.__module__
-            else os.path.relpath(function.__code__.co_filename)
+            else relative(function.__code__.co_filename)
         )
         words += ["--app", f"{home}:{function.__name__}"]
     elif isinstance(code, str) and code.endswith(".rwf"):
         words += ["--on", code]
-    return shlex.join(words)
+    return join_words(words)

@@ -6,9 +6,9 @@ the database, which stops the node if it cannot open a file, and for the applica
 
 from __future__ import annotations
 
-import resource
-from contextlib import suppress
 from typing import Final
+
+from raftoral.system import allow_open_files, open_files_max
 
 ENOUGH: Final = 65_536
 """More are not asked for: some programs that a process starts go through all that it may have."""
@@ -19,14 +19,10 @@ ACCEPTED_AT_ONCE: Final = 32
 
 def raise_limit() -> None:
     """Raise the soft limit of this process, as far as the hard one allows it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = ENOUGH if hard == resource.RLIM_INFINITY else min(hard, ENOUGH)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(OSError, ValueError):  # Some systems have another, lower limit.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    allow_open_files(ENOUGH)
 
 
 def connections_max() -> int:
     """Return how many connections one listener may have, at most 1,000."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return CONNECTIONS_MAX if soft == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, soft // 4)
+    files = open_files_max()
+    return CONNECTIONS_MAX if files is None else min(CONNECTIONS_MAX, files // 4)

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftoral.errors import Unavailable, UsageError
 from raftoral.forks import close_in_forks
+from raftoral.system import IS_UNIX, require_unix
 
 UNIX: Final = "unix:"
 """How the URL of a socket begins."""
@@ -29,6 +30,7 @@ def socket_of(data: str | Path) -> Path:
     It is in the folder. If that makes it too long for a socket, it is in a private folder for temporary
     files; `UsageError` if that folder is not private.
     """
+    require_unix("connecting by a data folder")
     path = Path(data).resolve() / NAME
     if len(os.fsencode(path)) <= PATH_BYTES_MAX:
         return path
@@ -49,6 +51,8 @@ def socket_of(data: str | Path) -> Path:
 
 def nodes_in(folder: Path) -> list[Path]:
     """Return the sockets of the nodes that run here with ``folder`` as data folder, or one in it."""
+    if not IS_UNIX:
+        return []
     locks = [*folder.glob("lock"), *folder.glob("*/lock")]
     return [path for path in (socket_of(lock.parent) for lock in locks) if is_served(path)]
 

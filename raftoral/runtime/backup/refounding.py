@@ -22,6 +22,7 @@ from raftoral.machines.refounding import refound
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
+from raftoral.system import sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -52,7 +53,7 @@ def make_folder(
     try:
         identity = _fill(draft, groups, name, complete)
         draft.rename(folder)  # It may take the place of an empty folder, and of nothing else.
-        _sync(folder.parent)
+        sync_folder(folder.parent)
     except OSError as error:
         raise StorageFailed(f"cannot write {folder}: {error.strerror}") from None
     finally:
@@ -117,11 +118,3 @@ def _take(store: NodeStore, place: Place, chunks: Iterable[bytes]) -> None:
         importer.add(chunk)
         digest.update(chunk)
     importer.finish(digest.digest())
-
-
-def _sync(folder: Path) -> None:
-    there = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(there)
-    finally:
-        os.close(there)

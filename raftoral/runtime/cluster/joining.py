@@ -23,6 +23,7 @@ from raftoral.runtime.cluster.founding import Newcomer, may_found, promise
 from raftoral.runtime.cluster.seeds import ASK_SECONDS, Met
 from raftoral.runtime.config import GROUPS
 from raftoral.storage.base import Identity
+from raftoral.system import sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -195,13 +196,9 @@ def _keep(data: str | None, name: str, word: str) -> str:
         with os.fdopen(private, "w", encoding="utf-8") as file:
             file.write(word)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         partial.replace(path)
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync_folder(path.parent)
     except OSError as error:
         raise StorageFailed(f"cannot write {path}: {error.strerror or error}") from None
     return word

@@ -1,0 +1,194 @@
+"""What differs between Linux, macOS and Windows.
+
+A node needs Linux or macOS, and `require_unix` refuses it elsewhere. Everything else also runs on Windows, so no
+module may use a Unix-only name while it is imported. Capabilities are detected by feature, not by system name.
+
+Source: Python's manual ("Availability" in `os`); Apple's manual pages fsync(2) and setrlimit(2).
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+IS_UNIX: Final = hasattr(os, "geteuid")
+HAS_FDATASYNC: Final = hasattr(os, "fdatasync")
+"""False on macOS, where RocksDB syncs by `fsync`, which leaves the data in the drive's cache."""
+
+LOCK_FILE: Final = ".raftoral.lock"
+LOCK_WAIT_S: Final = 10.0
+
+
+def require_unix(what: str = "a node") -> None:
+    """Raise `UsageError` on Windows, saying that ``what`` is not available there."""
+    if not IS_UNIX:
+        raise UsageError(
+            f"{what} is not available on Windows: nodes need Unix file locks, sockets and signals. Run the node "
+            "on Linux, on macOS, in WSL or in a container, and connect to its URL with `raftoral.Client` or --node"
+        )
+
+
+# ------------------------------------------------------------------ files
+def sync_data(file: int) -> None:
+    """Sync the content of a file, as far as RocksDB does on this system."""
+    if HAS_FDATASYNC:
+        os.fdatasync(file)
+    else:
+        os.fsync(file)
+
+
+def sync_file(file: int) -> None:
+    """Make a file durable. On macOS this also flushes the drive's cache, which takes milliseconds."""
+    os.fsync(file)
+    if IS_UNIX:
+        import fcntl
+
+        if command := getattr(fcntl, "F_FULLFSYNC", None):
+            with suppress(OSError):  # Network file systems do not support it.
+                fcntl.fcntl(file, command)
+
+
+def sync_folder(path: str | Path) -> None:
+    """Make the names in a folder durable. Windows cannot open a folder, so there it does nothing."""
+    if IS_UNIX:
+        folder = os.open(path, os.O_RDONLY)
+        try:
+            sync_file(folder)
+        finally:
+            os.close(folder)
+
+
+def lock_file(file: int) -> None:
+    """Lock a file until it is closed; `BlockingIOError` if it is locked already. Unix only."""
+    import fcntl
+
+    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def locked_folder(path: Path) -> Iterator[None]:
+    """Wait until no other caller holds a folder, and hold it; `OSError` if it cannot be opened."""
+    if not IS_UNIX:
+        with _exclusive(path / LOCK_FILE):
+            yield
+        return
+    import fcntl
+
+    folder = os.open(path, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # Some network file systems cannot lock a folder.
+            fcntl.flock(folder, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(folder)
+
+
+@contextmanager
+def _exclusive(lock: Path) -> Iterator[None]:
+    deadline = time.monotonic() + LOCK_WAIT_S
+    while True:
+        with suppress(FileExistsError):
+            lock.touch(exist_ok=False)
+            break
+        if time.monotonic() >= deadline:
+            raise UsageError(f"{lock} exists; remove it if no other raftoral command is running")
+        time.sleep(0.02)
+    try:
+        yield
+    finally:
+        lock.unlink()
+
+
+def is_exposed(secret: str | Path) -> bool:
+    """Return whether the mode of a secret file lets in users who need no access to it.
+
+    A group of this process may read a file that was provided for it: a read-only one, or one of another owner.
+    Kubernetes mounts a Secret that way if the pod has `fsGroup`. Windows has no modes.
+    """
+    status = Path(secret).stat()
+    if not IS_UNIX or not status.st_mode & 0o077:
+        return False
+    provided = not status.st_mode & 0o200 or status.st_uid != os.geteuid()
+    own_group = status.st_gid in (os.getegid(), *os.getgroups())
+    return bool(status.st_mode & 0o037) or not (provided and own_group)
+
+
+def relative(path: str | Path, start: str | Path = os.curdir) -> str:
+    """Return ``path`` relative to ``start``; absolute if it is on another drive."""
+    try:
+        return os.path.relpath(path, start)
+    except ValueError:
+        return str(Path(path).absolute())
+
+
+# ------------------------------------------------------------------ processes
+def after_fork(in_child: Callable[[], object]) -> None:
+    """Call a function in every process that is forked from this one. Windows has no fork."""
+    if IS_UNIX:
+        os.register_at_fork(after_in_child=in_child)
+
+
+def interrupt() -> None:
+    """Raise `KeyboardInterrupt` in the main thread, as Ctrl-C does."""
+    import signal
+
+    if IS_UNIX:
+        os.kill(os.getpid(), signal.SIGINT)
+    else:  # There `os.kill` terminates the process.
+        signal.raise_signal(signal.SIGINT)
+
+
+def open_files_max() -> int | None:
+    """Return how many files this process may have open; None if there is no limit."""
+    if not IS_UNIX:
+        return None
+    import resource
+
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return None if soft == resource.RLIM_INFINITY else soft
+
+
+def allow_open_files(wanted: int) -> None:
+    """Raise the limit of open files to ``wanted``, or as near to it as the system allows."""
+    soft = open_files_max()
+    if soft is None:
+        return
+    import resource
+
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    while wanted > soft:
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+        # macOS starts at 256 and reports no hard limit, but refuses more than `kern.maxfilesperproc`.
+        wanted //= 2
+
+
+# ------------------------------------------------------------------ command lines
+def join_words(words: Sequence[str]) -> str:
+    """Return a command line to paste into this system's shell."""
+    import shlex
+    import subprocess
+
+    return shlex.join(words) if IS_UNIX else subprocess.list2cmdline(words)
+
+
+def split_words(line: str) -> list[str]:
+    """Split a line like `shlex.split`. On Windows a backslash is part of a path, not an escape."""
+    import shlex
+
+    words = shlex.shlex(line, posix=True)
+    words.whitespace_split, words.commenters = True, ""
+    if not IS_UNIX:
+        words.escape = ""
+    return list(words)
