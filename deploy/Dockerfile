@@ -1,13 +1,20 @@
 # A node that runs the workflows of app.py, for compose.yaml and kubernetes.yaml.
+# Build it in the root of the repository: docker build -f deploy/Dockerfile -t orders:1 .
 FROM python:3.13-slim
 
-RUN pip install --no-cache-dir raftoral \
+COPY pyproject.toml README.md LICENSE /src/
+COPY raftoral /src/raftoral
+COPY repl /src/repl
+COPY grammar /src/grammar
+COPY workflows /src/workflows
+RUN pip install --no-cache-dir /src \
     && useradd --uid 10001 raftoral \
     && install --directory --owner raftoral /data
 WORKDIR /app
-COPY app.py .
+COPY deploy/app.py /app/
 
-USER raftoral
+# A number, so that Kubernetes can verify runAsNonRoot.
+USER 10001
 VOLUME /data
 ENV RAFTORAL_APP=app.py:registry \
     RAFTORAL_DATA=/data/node \

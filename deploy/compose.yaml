@@ -1,7 +1,7 @@
 # Three nodes on one machine: `docker compose up --build --detach --wait`, then for example
 # `docker compose exec n1 raftoral run hello --id h-1 --input '{"name": "you"}' --wait`.
 x-node: &node
-  build: .
+  build: {context: .., dockerfile: deploy/Dockerfile}
   restart: unless-stopped
   # Nodes have 8 seconds to end their activities (RAFTORAL_STOP_GRACE), and a little for the rest.
   stop_grace_period: 10s

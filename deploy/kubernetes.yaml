@@ -46,7 +46,11 @@ spec:
       labels: {app: orders}
     spec:
       terminationGracePeriodSeconds: 15  # Longer than RAFTORAL_STOP_GRACE, which is 8 seconds.
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch  # Otherwise each start makes the data readable for the group.
       containers:
         - name: node
           image: orders:1

@@ -9,10 +9,12 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
 import time
+import zipfile
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -151,6 +153,15 @@ class Here:
         python = {"python": [sys.executable], "raftoral": [sys.executable, "-m", "raftoral"]}
         return [*python[Path(program).name], *(self._local(machine, each) for each in rest)]
 
+    def execute(self, machine: Machine, command: list[str]) -> None:
+        """Run a command in a container until it succeeds: `doctor` fails while a node catches up."""
+        node = {"RAFTORAL_NODE": self._local(machine, machine.environment["RAFTORAL_NODE"])}
+        until = time.monotonic() + 60
+        while subprocess.run(
+            self._command(machine, command), env=os.environ | node, check=False
+        ).returncode:
+            assert time.monotonic() < until, command
+
     def is_ready(self, machine: Machine) -> bool:
         """Ask with the command of the example."""
         probe = self._command(machine, machine.probe)
@@ -213,6 +224,43 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
             here.wait(machines[-1])
         assert here.is_ready(machines[0])
         assert len(client.nodes()) == 3
+    if example is kubernetes:
+        page = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+        lines = re.findall(r"^\$ kubectl exec orders-0 -- (.*)$", page, re.MULTILINE)
+        assert len(lines) == 2
+        for line in lines:
+            here.execute(machines[0], shlex.split(line))
+
+
+def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: Path) -> None:
+    """Both documented builds use the root as context, and what is copied from there builds the package."""
+    root = DEPLOY.parent
+    build = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["x-node"]["build"]
+    assert build == {"context": "..", "dockerfile": "deploy/Dockerfile"}
+    assert (
+        "docker build -f deploy/Dockerfile -t orders:1 .\n"
+        in (root / "docs/kubernetes.md").read_text()
+    )
+    text, kept = (DEPLOY / "Dockerfile").read_text(), (root / ".dockerignore").read_text().split()
+    for line in re.findall(r"^COPY (.*)$", text, re.MULTILINE):
+        *sources, target = line.split()
+        folder = tmp_path / target.lstrip("/")
+        folder.mkdir(parents=True)
+        for source in sources:
+            assert f"!{source}" in kept
+            if (root / source).is_dir():
+                ignored = shutil.ignore_patterns("__pycache__")
+                shutil.copytree(root / source, folder, ignore=ignored, dirs_exist_ok=True)
+            else:
+                shutil.copy(root / source, folder)
+    (project,) = re.findall(r"pip install --no-cache-dir /(\S+)", text)
+    command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
+    subprocess.run(command, cwd=tmp_path / project, check=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        needed = {"raftoral/_assets/grammar/rwf.lark", "raftoral_repl/app.py"}
+        assert needed <= {*wheel.namelist()}
+    (home,) = re.findall(r"^WORKDIR /(.*)$", text, re.MULTILINE)
+    assert (tmp_path / home / image()[1]["RAFTORAL_APP"].partition(":")[0]).is_file()
 
 
 def test_a_service_waits_for_the_machines_that_its_file_names(

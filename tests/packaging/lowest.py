@@ -39,7 +39,8 @@ def main(arguments: list[str]) -> int:
     others = [
         each.name if each.name == "grpcio-tools" else str(each)
         for each in tools
-        if each.name not in pinned
+        if each.name
+        not in (*pinned, "import-linter")  # No test uses it, and it needs a newer rich.
     ]
     uv, python = [sys.executable, "-m", "uv", "--quiet"], str(ENVIRONMENT / "bin" / "python")
     for command in (
