@@ -14,7 +14,7 @@ RUNS   ?= 100000
 TEST   = $(if $(wildcard $(CORPORA)),RAFTORAL_CORPORA=$(abspath $(CORPORA))) PYTHONDONTWRITEBYTECODE= \
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup
 
-.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos drill bench-backup scale endure netns rewrite golden record-release clean install
+.PHONY: help demo demo-agent test test-long test-all check browser docs docs-check bench pythons lowest corpora conformance sim mutants soak mistakes vscode fuzz fuzz-api chaos drill bench-backup scale endure netns rewrite golden record-release clean install
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
 
@@ -61,6 +61,10 @@ docs-check: $(STAMP) ## run the code blocks of README and docs/ (it needs the po
 
 pythons: $(STAMP) ## the quick tests under every supported Python here, and a run that goes on under the next
 	@$(BIN)/python -m tests.pythons -n $(JOBS)
+
+lowest: $(STAMP) ## the quick tests with each dependency at its lower bound; TESTS=tests/api selects some
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group lowest
+	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.packaging.lowest -n $(JOBS) --dist loadgroup $(TESTS)
 
 bench: $(STAMP)  ## the table of speeds; AGAINST=REVISION: beside another revision; RIVALS=1: beside Restate and DBOS
 	@$(BIN)/python -m $(if $(AGAINST),tests.bench.against '$(AGAINST)',$(if $(RIVALS),tests.bench.rivals,tests.bench))

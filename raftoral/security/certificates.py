@@ -23,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftoral.errors import UsageError
 from raftoral.security.names import checked_name, dns_name, is_reserved, node_of
+from raftoral.system import sync_file
 from raftoral.textfiles import NotText, read_text
 
 if TYPE_CHECKING:
@@ -265,7 +266,7 @@ def write(path: Path, data: bytes, mode: int) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         partial.replace(path)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}") from None

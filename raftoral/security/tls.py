@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import NotTrusted, UsageError
 from raftoral.security.names import dns_name, node_of
+from raftoral.system import is_exposed
 from raftoral.textfiles import encoding_of, read_text
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class Tls:
         )
         self._server.num_tickets = 0  # Nothing is resumed: each connection proves itself.
         self.name, self.until, self.authority_until = seen.node, seen.until, authority.until
-        self.key_is_open = bool(Path(files.key).stat().st_mode & 0o077)
+        self.key_is_open = is_exposed(files.key)
         """Whether others on this machine can read the key."""
 
     def answer(self) -> Channel:

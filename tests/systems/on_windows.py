@@ -48,7 +48,8 @@ def clients(url):
     with Client(url) as client:
         assert client.run("keep", 1, id="k") == 1
     assert asyncio.run(run()) == 2
-    for line in ("deploy hello.rwf", "status", "list", "show k", "history k", "backup b.rbk"):
+    Path("one.rwf").write_text("workflow one version 1 () -> int {\n  return 1\n}\n")
+    for line in ("deploy one.rwf", "status", "list", "show k", "history k", "backup b.rbk"):
         assert command(f"{line} --node {url}")
 
 

@@ -78,7 +78,11 @@ def test_names_that_a_system_lacks_stay_in_one_module():
         banned = linux if path in NODE_ONLY else {*linux, *unix, *UNIX_MODULES}
         if path != "raftoral/system.py":
             found |= {f"{path} {name}" for name in banned.intersection(names_in(file))}
-    assert found - NODE_ONLY == {"raftoral/transport/users.py socket.AF_NETLINK"}  # It is guarded.
+    guarded = {
+        "raftoral/transport/users.py socket.AF_NETLINK",
+        "raftoral/storage/wal.py os.posix_fallocate",
+    }
+    assert found - NODE_ONLY == guarded
 
 
 def test_without_file_locks_a_folder_is_still_held_by_one(tmp_path, monkeypatch):
