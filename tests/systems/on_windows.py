@@ -60,9 +60,13 @@ def offline():
 
     Path("script.rdb").write_text("continue\nwhere\n")
     for line in (
-        *(f"{name} hello.rwf" for name in ("check", "test", "fmt", "graph")),
+        *(f"{name} approval.rwf" for name in ("check", "test", "fmt", "graph")),
         *("lint order.py", "config", "certs init", "certs issue n1"),
-        *("keys create keys.json", "keys rotate keys.json", "debug hello.rwf --script script.rdb"),
+        *(
+            "keys create keys.json",
+            "keys rotate keys.json",
+            "debug approval.rwf --script script.rdb",
+        ),
     ):
         command(line)
     assert not Path(system.LOCK_FILE).exists()
@@ -89,7 +93,7 @@ def refusals():
     before = {*Path().iterdir()}
     for line in (
         "start --data data",
-        "dev hello.rwf",
+        "dev approval.rwf",
         "demo",
         "restore b.rbk --data data",
         "status --node certs",
@@ -101,7 +105,7 @@ def refusals():
 
 if __name__ == "__main__":
     imitate.windows()
-    for name in ("hello.rwf", "order.py"):
+    for name in ("approval.rwf", "order.py"):
         shutil.copy(ROOT / "workflows" / name, name)
     imports()
     clients(sys.argv[1])
