@@ -32,7 +32,7 @@ from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.replay.history import decode
 from raftoral.runtime import engine
 from raftoral.runtime.cluster import joining
-from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.config import GROUPS, NodeConfig
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
 from raftoral.transport.base import Local
@@ -230,7 +230,9 @@ def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) 
             await stranger.close()
             await asyncio.sleep(1.5)
             groups = (await first.status()).groups
-            assert [(group.members, group.learners) for group in groups] == [([1], [2])] * 33
+            assert [(group.members, group.learners) for group in groups] == [([1], [2])] * (
+                GROUPS + 1
+            )
             assert await first.run(doubled, 1) == 2
 
     asyncio.run(main())

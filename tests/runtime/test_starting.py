@@ -15,6 +15,7 @@ from raftoral.errors import NoMajority
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import AddNode
 from raftoral.runtime import engine
+from raftoral.runtime.config import GROUPS
 from tests.bench.processes import free_port
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def test_equal_processes_found_one_cluster_that_outlives_new_addresses_and_a_los
             assert (again.id, (await again.status()).cluster) == (4, cluster)
             while [each.id for each in await again.nodes()] != sorted({1, 2, 3, 4} - {lost}):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-            members = [sorted({1, 2, 3, 4} - {lost})] * 33
+            members = [sorted({1, 2, 3, 4} - {lost})] * (GROUPS + 1)
             while [sorted(each.members) for each in (await again.status()).groups] != members:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         assert (await again.show("l")).status == "running"
