@@ -84,6 +84,11 @@ def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> i
 
     words = sys.argv[1:] if argv is None else list(argv)
     try:
+        if words[:1] == ["__complete"] and len(words) > 2:
+            from raftoral.cli.completion import complete
+
+            complete(words[1], words[2:])
+            return 0
         if words[:1] in (["dev"], ["repl"]):
             from raftoral.cli.deprecated import current
 

@@ -20,11 +20,15 @@ DEFAULT_URL = "http://127.0.0.1:7480"
 
 
 def _or_near(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
-    """Return the URL that was given, else that of the one node in the current folder, if there is one."""
     source = context.get_parameter_source(param.name or "")
+    return node_url(url, is_default=source is not None and source.name == "DEFAULT")
+
+
+def node_url(url: str, *, is_default: bool) -> str:
+    """Return the URL that was given, else that of the one node in the current folder, if there is one."""
     from raftoral.transport.unix import nodes_in, socket_of
 
-    if source is None or source.name != "DEFAULT":
+    if not is_default:
         return f"unix:{socket_of(url)}" if url and ":" not in url and Path(url).is_dir() else url
 
     near = nodes_in(Path())

@@ -1,4 +1,4 @@
-"""The table of commands, in the order that `raftoral --help` shows them."""
+"""The table of commands, as `raftoral --help` shows them, and the rule that nothing typed is dropped."""
 
 from __future__ import annotations
 
@@ -6,88 +6,164 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
+from typer.core import TyperGroup
+
+from raftoral.cli.words import Line, scan
+from raftoral.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 # Where each command lives, and its line in the list of commands. Of one that is called nothing else is imported
 # or built, and for the list nothing at all; a test compares the lines with the docstrings.
-_COMMANDS: Final = {
-    "start": ("serving.start", "Start a node of a cluster."),
-    "dev": ("developing.dev", "Start one node for development."),
-    "config": ("serving.config", "Show the settings of a node, and where each comes from."),
-    "check": ("checking.check", "Check `.rwf` files, and show how long histories can be."),
-    "test": ("testing.run_tests", "Run the tests of `.rwf` files, on a clock that jumps."),
-    "fmt": ("formatting.fmt", "Give `.rwf` files their canonical layout."),
-    "graph": ("drawing.graph", "Draw a workflow as Mermaid text or as an SVG picture."),
-    "explain": ("explaining.explain", "Explain a code of the compiler or of the lint."),
-    "lsp": ("editing.lsp", "Answer an editor over standard input and output."),
-    "lint": ("linting.lint", "Check that Python workflows are deterministic."),
-    "replay": ("replaying.replay", "Check that exported histories fit the current code."),
-    "replay-check": (
-        "replaying.replay_check",
-        "Check that stored histories fit new code, without a cluster.",
-    ),
-    "deploy": ("definitions.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
-    "versions": ("versions.app", "List the versions of workflows, or go back to one."),
-    "migrate": ("versions.migrate", "Move live runs to another version that fits."),
-    "amend": ("amending.amend", "Correct the code of a deployed version."),
-    "run": ("runs.run", "Start a run."),
-    "list": ("runs.list_", "List runs, newest first."),
-    "attention": ("watching.attention", "List what needs a person, one line for each cause."),
-    "top": ("watching.top", "Watch the cluster, what needs a person and the newest runs."),
-    "count": ("bulk.count", "Count runs by status, workflow, version or step."),
-    "show": ("runs.show", "Show one run: its status, owner, result or error."),
-    "history": ("runs.history", "Show the history of a run."),
-    "query": ("sending.query", "Run a query on a run and print the result."),
-    "signal": ("sending.signal", "Send a signal to a run."),
-    "update": ("sending.update", "Send an update to a run and print its answer."),
-    "complete": ("sending.complete", "Complete a callback, by its token."),
-    "fail": ("sending.fail_", "Let a callback fail, by its token."),
-    "beat": ("sending.beat", "Send a heartbeat for a callback: the work on it goes on."),
-    "cancel": ("lifecycle.cancel", "Cancel a run; it may clean up first."),
-    "terminate": ("lifecycle.terminate", "Terminate a run at once."),
-    "skip": ("lifecycle.skip", "Give up a compensation that will never succeed."),
-    "pause": ("lifecycle.pause", "Pause a run: it starts no new steps."),
-    "resume": ("lifecycle.resume", "Resume a paused run."),
-    "retry": ("lifecycle.retry", "Retry a run that failed, was cancelled or was terminated."),
-    "fork": ("lifecycle.fork", "Start a new run with the first events of another one."),
-    "bulk": ("bulk.app", "Retry, cancel, signal or migrate all runs that fit a filter."),
-    "status": ("cluster.status", "Show the groups, their leaders and members, and the nodes."),
-    "doctor": ("cluster.doctor", "Explain what is wrong with the cluster, and what helps."),
-    "groups": ("cluster.groups", "Show which nodes have which groups, and why."),
-    "replicas": ("cluster.replicas", "Show or change how many copies each group has: 3 or 5."),
-    "demo": ("debugging.demo", "Kill an owner among three processes, and verify everything."),
-    "version": ("cluster.version", "Show the version."),
-    "repl": ("debugging.repl", "Debug a workflow or a run: step forwards and back."),
-    "debug": ("debugging.debug", "Run a script of the debugger, and check what it expects."),
-    "dap": ("debugging.dap", "Let an editor debug a run, over standard input and output."),
-    "schedules": ("schedules.app", "List the schedules, or change them."),
-    "queues": ("queues.app", "List the queues, or change their limits."),
-    "nodes": ("nodes.app", "List the nodes of the cluster, or remove one."),
-    "tokens": ("tokens.app", "List the tokens of the API, make one, or revoke one."),
-    "certs": ("certs.app", "Make the certificates for `raftoral start --tls`."),
-    "keys": ("keys.app", "Make the keys for `raftoral start --encryption`."),
-    "upgrade": ("cluster.upgrade", "Show the release of each node, or finish an upgrade."),
-    "backup": ("backup.backup", "Back up the whole cluster into a new file, while it goes on."),
-    "restore": ("backup.restore", "Make a new cluster from a backup."),
-    "recover": ("backup.recover", "Go on after the loss of a majority."),
+_TASKS: Final = {
+    "Write and test workflows": {
+        "dev": ("developing.dev", "Start one node for development."),
+        "check": ("checking.check", "Check `.rwf` files, and show how long histories can be."),
+        "test": ("testing.run_tests", "Run the tests of `.rwf` files, on a clock that jumps."),
+        "fmt": ("formatting.fmt", "Give `.rwf` files their canonical layout."),
+        "lint": ("linting.lint", "Check that Python workflows are deterministic."),
+        "graph": ("drawing.graph", "Draw a workflow as Mermaid text or as an SVG picture."),
+        "explain": ("explaining.explain", "Explain a code of the compiler or of the lint."),
+        "lsp": ("editing.lsp", "Answer an editor over standard input and output."),
+    },
+    "Deploy": {
+        "deploy": ("definitions.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
+        "versions": ("versions.app", "List the versions of workflows, or go back to one."),
+        "migrate": ("versions.migrate", "Move live runs to another version that fits."),
+        "amend": ("amending.amend", "Correct the code of a deployed version."),
+        "replay": ("replaying.replay", "Check that exported histories fit the current code."),
+        "replay-check": (
+            "replaying.replay_check",
+            "Check that stored histories fit new code, without a cluster.",
+        ),
+    },
+    "Start and inspect runs": {
+        "run": ("runs.run", "Start a run."),
+        "list": ("runs.list_", "List runs, newest first."),
+        "show": ("runs.show", "Show one run: its status, owner, result or error."),
+        "history": ("runs.history", "Show the history of a run."),
+        "count": ("bulk.count", "Count runs by status, workflow, version or step."),
+        "attention": ("watching.attention", "List what needs a person, one line for each cause."),
+        "top": ("watching.top", "Watch the cluster, what needs a person and the newest runs."),
+        "schedules": ("schedules.app", "List the schedules, or change them."),
+        "queues": ("queues.app", "List the queues, or change their limits."),
+    },
+    "Send to a run": {
+        "signal": ("sending.signal", "Send a signal to a run."),
+        "update": ("sending.update", "Send an update to a run and print its answer."),
+        "query": ("sending.query", "Run a query on a run and print the result."),
+        "complete": ("sending.complete", "Complete a callback, by its token."),
+        "fail": ("sending.fail_", "Let a callback fail, by its token."),
+        "beat": ("sending.beat", "Send a heartbeat for a callback: the work on it goes on."),
+    },
+    "Control runs": {
+        "cancel": ("lifecycle.cancel", "Cancel a run; it may clean up first."),
+        "terminate": ("lifecycle.terminate", "Terminate a run at once."),
+        "pause": ("lifecycle.pause", "Pause a run: it starts no new steps."),
+        "resume": ("lifecycle.resume", "Resume a paused run."),
+        "retry": ("lifecycle.retry", "Retry a run that failed, was cancelled or was terminated."),
+        "skip": ("lifecycle.skip", "Give up a compensation that will never succeed."),
+        "fork": ("lifecycle.fork", "Start a new run with the first events of another one."),
+        "bulk": ("bulk.app", "Retry, cancel, signal or migrate all runs that fit a filter."),
+    },
+    "Debug": {
+        "repl": ("debugging.repl", "Debug a workflow or a run: step forwards and back."),
+        "debug": ("debugging.debug", "Run a script of the debugger, and check what it expects."),
+        "dap": ("debugging.dap", "Let an editor debug a run, over standard input and output."),
+    },
+    "Run a cluster": {
+        "start": ("serving.start", "Start a node of a cluster."),
+        "config": ("serving.config", "Show the settings of a node, and where each comes from."),
+        "status": ("cluster.status", "Show the groups, their leaders and members, and the nodes."),
+        "doctor": ("cluster.doctor", "Explain what is wrong with the cluster, and what helps."),
+        "nodes": ("nodes.app", "List the nodes of the cluster, or remove one."),
+        "groups": ("cluster.groups", "Show which nodes have which groups, and why."),
+        "replicas": ("cluster.replicas", "Show or change how many copies each group has: 3 or 5."),
+        "upgrade": ("cluster.upgrade", "Show the release of each node, or finish an upgrade."),
+        "backup": ("backup.backup", "Back up the whole cluster into a new file, while it goes on."),
+        "restore": ("backup.restore", "Make a new cluster from a backup."),
+        "recover": ("backup.recover", "Go on after the loss of a majority."),
+    },
+    "Security": {
+        "tokens": ("tokens.app", "List the tokens of the API, make one, or revoke one."),
+        "certs": ("certs.app", "Make the certificates for `raftoral start --tls`."),
+        "keys": ("keys.app", "Make the keys for `raftoral start --encryption`."),
+    },
+    "Other": {
+        "demo": ("debugging.demo", "Kill an owner among three processes, and verify everything."),
+        "completion": (
+            "completion.completion",
+            "Print the completion script for bash, zsh or fish.",
+        ),
+        "version": ("cluster.version", "Show the version."),
+    },
 }
+_COMMANDS: Final = {name: entry for task in _TASKS.values() for name, entry in task.items()}
+
+# Options that a command would ignore without another one, and those that it would ignore beside another one.
+_NEEDS: Final = (("run", "--key", "--queue"), ("run", "--priority", "--queue"))
+_EXCLUDES: Final = (
+    ("migrate", "--where", "--run"),
+    ("repl", "--demo", "target"),
+)
+
+
+class _Root(TyperGroup):
+    """Lists the commands by task, and checks every command line before it runs."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, _COMMANDS))
+        for task, commands in _TASKS.items():
+            with formatter.section(task):
+                formatter.write_dl(
+                    [(name.ljust(width), text) for name, (_, text) in commands.items()]
+                )
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if args and args[0] in _COMMANDS:
+            _check(scan(self, args))
+        return super().parse_args(ctx, args)
+
+
+def _check(line: Line) -> None:
+    """Raise `UsageError` if a part of the line would have no effect; the parser keeps only an option's last value."""
+    if "--help" in line.given:
+        return
+    for param in line.command.params:
+        values = dict.fromkeys(line.given.get(param.opts[0], ()))
+        if len(values) > 1 and not param.multiple and param.nargs == 1:
+            first, second, *_ = values
+            raise UsageError(
+                f"{param.opts[0]} takes one value, but was given {first!r:.60} and {second!r:.60}"
+            )
+    for command, option, other in _NEEDS:
+        if command == line.name and option in line.given and other not in line.given:
+            raise UsageError(f"{option} has no effect without {other}")
+    for command, option, other in _EXCLUDES:
+        if command == line.name and option in line.given and other in line.given:
+            raise UsageError(
+                f"{option} cannot be combined with {other if other[0] == '-' else f'a {other}'}"
+            )
 
 
 def app_for(words: Sequence[str]) -> typer.Typer:
     """Return the application for a command line: with the command it calls, else with all."""
     app = typer.Typer(
         name="raftoral",
+        cls=_Root,
+        epilog="New here? Try `raftoral demo`, then `raftoral dev`. Each command has --help.",
         help="Durable workflows inside your own processes.",
         no_args_is_help=True,
-        add_completion=False,
+        add_completion=False,  # see `cli.completion`
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # plain help and errors: quick to import, and the same in a pipe
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_root)
     called = words[0] if words else ""
+    if called == "--version":
+        return app
     for name, (place, text) in _COMMANDS.items():
         if called not in _COMMANDS:
             app.command(name, help=text)(_stub)

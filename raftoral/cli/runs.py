@@ -23,6 +23,7 @@ from raftoral.cli.options import (
     moment,
     read_json,
     refuse,
+    split,
     tell,
 )
 from raftoral.replay.wording import fields_text
@@ -174,7 +175,10 @@ def _attempt(view: AttemptView) -> str:
 
 def list_(
     status: Annotated[
-        str | None, typer.Option("--status", help=f"{', '.join(STATUSES)}.", metavar="STATUS")
+        list[str] | None,
+        typer.Option(
+            "--status", help=f"Any of {', '.join(STATUSES)} (repeatable).", metavar="STATUS"
+        ),
     ] = None,
     name: Annotated[str | None, typer.Option("--name", help="Only runs of this workflow.")] = None,
     version: Annotated[
@@ -205,7 +209,13 @@ def list_(
     as_json: AsJson = False,
 ) -> None:
     """List runs, newest first."""
-    chosen: Any = status
+    statuses = sorted(set(split(status or ())))
+    if wrong := [each for each in statuses if each not in STATUSES]:
+        refuse(f"--status is one of {', '.join(STATUSES)}, not {wrong[0]!r:.60}")
+    chosen: Any = statuses[0] if len(statuses) == 1 else None
+    if len(statuses) > 1:
+        either = " or ".join(f'status == "{each}"' for each in statuses)
+        where = f"({either}) and ({where})" if where else either
     with client(node) as http:
         views = http.list(
             chosen,

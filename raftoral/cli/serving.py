@@ -6,7 +6,7 @@ import os
 import sys
 from contextvars import ContextVar
 from inspect import Parameter, Signature
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 
 project: ContextVar[Mapping[str, Any] | None] = ContextVar("project", default=None)
 """The settings of the Django project that runs this command. Only an option overrides them."""
+
+
+_ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("-a",)}
+"""The spellings of the original Raftoral."""
 
 
 def _with_project(found: list[Found]) -> list[Found]:
@@ -83,14 +87,29 @@ def _option(setting: Setting) -> Any:
     default = f" [default: {shown(setting.default)}]" if setting.default else ""
     is_flag = setting.kind is FLAG
     names = f"{setting.option}/--no-{setting.name}" if is_flag else setting.option
-    option = typer.Option(names, metavar=setting.kind.metavar or None, help=setting.help + default)
+    option = typer.Option(
+        names,
+        *_ALIASES.get(setting.name, ()),
+        metavar=setting.kind.metavar or None,
+        help=setting.help + default,
+    )
     if is_flag:
         return Annotated[bool | None, option]
-    return Annotated[list[str] | None if setting.kind is TEXTS else str | None, option]
+    return Annotated[list[str] | None if setting.kind.read is TEXTS.read else str | None, option]
 
 
 @_with_settings
-def start(found: list[Found]) -> None:
+def start(
+    found: list[Found],
+    bootstrap: Annotated[
+        bool,
+        typer.Option(
+            "--bootstrap",
+            "-b",
+            help="Be the first node of a new cluster, unless --data has one. The default without --join.",
+        ),
+    ] = False,
+) -> None:
     """Start a node of a cluster.
 
     Start all nodes with the same --join and --expect, each with its own addresses and --data. Or start
@@ -99,6 +118,12 @@ def start(found: list[Found]) -> None:
     Each option can also be an environment variable (RAFTORAL_STOP_GRACE for --stop-grace) or a line of the
     file --config (stop_grace = 8). `raftoral config` shows what counts.
     """
+    join = next(each for each in found if each.setting.name == "join")
+    if bootstrap and join.value:
+        refuse(
+            f"--bootstrap starts a new cluster, but --join or --peers names an existing one ({join.source}). "
+            "Use one of them, or give all nodes the same --join and --expect"
+        )
     _run(found)
 
 

@@ -162,7 +162,8 @@ def test_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
     shown = capsys.readouterr().out
     for command in COMMANDS:
         assert f"\n  {command.split()[0]}" in shown
-    assert "..." not in shown.partition("Commands:")[2]
+    assert "..." not in shown.partition("Options:")[2]
+    assert "\nSend to a run:\n  signal " in shown
 
 
 def test_the_list_of_commands_says_what_each_says_itself() -> None:

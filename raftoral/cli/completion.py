@@ -1,0 +1,246 @@
+"""`completion`: shell scripts that call `raftoral __complete`, and the candidates that it prints.
+
+Typer's own completion is not used: its zsh script evaluates the candidates, which here include ids that others chose,
+and its bash script needs bash 4.4 and breaks at the `:` and `@` in ids.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from contextlib import suppress
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from raftoral.cli.options import DEFAULT_URL, node_url
+from raftoral.cli.root import app_for
+from raftoral.cli.words import Line, scan
+from raftoral.errors import RaftoralError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.client.clients import Client
+
+Candidates = dict[str, str]
+"""Words, each with a description."""
+
+TIMEOUT_S: Final = 2.0
+RUNS_MAX: Final = 200
+
+
+class Shell(StrEnum):
+    """The shells that have a script."""
+
+    BASH = "bash"
+    ZSH = "zsh"
+    FISH = "fish"
+
+
+_SCRIPTS: Final = {
+    Shell.BASH: """\
+_raftoral() {
+    local word
+    COMPREPLY=()
+    while IFS= read -r word; do
+        COMPREPLY+=("$word")
+    done < <("${1/#\\~/$HOME}" __complete bash "${COMP_LINE:0:COMP_POINT}" "$2" 2>/dev/null)
+}
+complete -o default -F _raftoral raftoral""",
+    Shell.ZSH: """\
+#compdef raftoral
+_raftoral() {
+    local -a found
+    found=(${(f)"$(${(Q)~words[1]} __complete zsh "${(@Q)words[2,CURRENT-1]}" "${(Q)PREFIX}" 2>/dev/null)"})
+    [[ $PREFIX == --*=* ]] && compset -P 1 '*='
+    if (( $#found )); then _describe raftoral found; else _files; fi
+}
+if [[ $funcstack[1] == _raftoral ]]; then _raftoral "$@"; else compdef _raftoral raftoral; fi""",
+    Shell.FISH: """\
+function __raftoral_complete
+    set -l words (commandline -opc)
+    set -l current (commandline -ct | string unescape)
+    set -l program $words[1]
+    set -e words[1]
+    set -l found ($program __complete fish $words "$current" 2>/dev/null)
+    if set -q found[1]
+        printf '%s\\n' $found
+    else
+        __fish_complete_path "$current"
+    end
+end
+complete -c raftoral -f -a '(__raftoral_complete)'""",
+}
+
+
+def completion(
+    shell: Annotated[Shell, typer.Argument(metavar="SHELL", help="bash, zsh or fish.")],
+) -> None:
+    """Print the completion script for bash, zsh or fish.
+
+    It completes commands and options, and gets workflows, versions, run ids, signals, schedules, queues and nodes
+    from the node. To enable it, add the line for your shell:
+
+    \b
+    ~/.bashrc                   eval "$(raftoral completion bash)"
+    ~/.zshrc, after compinit    eval "$(raftoral completion zsh)"
+    ~/.config/fish/config.fish  raftoral completion fish | source
+    """  # noqa: D301 - the backspace keeps the lines apart
+    print(_SCRIPTS[shell])
+
+
+def complete(shell: str, words: Sequence[str]) -> None:
+    """Print the candidates for the last of ``words``; bash passes its line, and the part that it will replace."""
+    if shell == Shell.BASH:
+        (_, *typed), quote = _split(words[0])
+        current = typed[-1] if typed else ""
+        replaced = _split(quote + words[1])[0][-1]
+        for word in candidates(typed):
+            if current.startswith("--") and "=" in current:
+                word = f"{current.partition('=')[0]}={word}"
+            print(_escaped(word[len(current) - len(replaced) :], quote))
+        return
+    flag = re.match(r"(--[^=]+=)?", words[-1])
+    for word, text in candidates(words).items():
+        if shell == Shell.ZSH:
+            print(re.sub(r"[:\\]", r"\\\g<0>", word) + (text and f":{text}"))
+        else:
+            print(f"{flag[0] if flag else ''}{word}\t{text}")
+
+
+def _split(line: str) -> tuple[list[str], str]:
+    """Return the words of an unfinished line, the last of which may be empty, and the quote that is still open."""
+    for quote in ("", "'", '"'):
+        with suppress(ValueError):
+            *words, last = shlex.split(f"{line}x{quote}")
+            return [*words, last[:-1]], quote
+    return [""], ""
+
+
+def _escaped(word: str, quote: str) -> str:
+    """Return a word as bash must see it inside ``quote``, or outside quotes."""
+    if quote == "'":
+        return word.replace("'", "'\\''")
+    return re.sub(r'[$`"\\]' if quote else r"[^\w@%+=:,./-]", r"\\\g<0>", word)
+
+
+def candidates(words: Sequence[str]) -> Candidates:
+    """Return what the last of ``words`` can become; for ``--option=value`` only the values."""
+    *before, current = words or [""]
+    if current.startswith("--") and "=" in current:
+        flag, _, current = current.partition("=")
+        before.append(flag)
+    line = scan(typer.main.get_command(app_for(before)), before)
+    if current.startswith("-") and not (line.pending or line.options_ended):
+        found = {flag: each.help or "" for flag, each in line.options().items() if not each.hidden}
+        found["--help"] = "Show the help."
+    elif param := line.expected():
+        found = _values(line, param, current)
+    else:
+        commands = getattr(line.command, "commands", {})
+        found = {name: each.help or "" for name, each in commands.items()}
+    return {
+        word: " ".join(text.partition("\n")[0].split())
+        for word, text in found.items()
+        if word.startswith(current) and word.isprintable()
+    }
+
+
+def _values(line: Line, param: Any, current: str) -> Candidates:
+    if choices := getattr(param.type, "choices", None):
+        return {str(each): "" for each in choices}
+    name = param.opts[0]
+    if choices := _fixed(name):
+        return dict.fromkeys(choices, "")
+    source = _BY_PARAMETER.get((line.name, name)) or _BY_METAVAR.get(
+        (param.metavar or "").rstrip(".")
+    )
+    if source is None:
+        return {}
+    from raftoral.client.clients import Client
+
+    given = line.given.get("--node", [os.environ.get("RAFTORAL_NODE", "")])[-1]
+    url = node_url(given or DEFAULT_URL, is_default=not given)
+    # Without a node, or without the permission, there is nothing to offer.
+    with suppress(RaftoralError), Client(url, timeout=TIMEOUT_S, patience=0) as client:
+        return source(client, line, current)
+    return {}
+
+
+def _fixed(option: str) -> Sequence[str]:
+    from raftoral.cli.runs import POLICIES, STATUSES
+
+    return {
+        "--status": STATUSES,
+        "--policy": POLICIES,
+        "--overlap": ("skip", "buffer_one", "allow", "cancel_other", "terminate_other"),
+        "--trust": ("none", "user", "all"),
+        "--tls-mode": ("accept", "prefer", "require"),
+    }.get(option, ())
+
+
+# ------------------------------------------------------------------ what a node knows
+def _runs(client: Client, _: Line, current: str) -> Candidates:
+    from raftoral.convert import to_json
+
+    # Filtering on the node finds runs that are older than one page. A brace would start an interpolation.
+    prefix = re.split(r"[{}]", current)[0]
+    low, high = (to_json(each).decode() for each in (prefix, f"{prefix}\U0010fffd"))
+    views = client.list(limit=RUNS_MAX, where=prefix and f"id >= {low} and id < {high}")
+    return {view.id: f"{view.name}, {view.status}" for view in views}
+
+
+def _runs_or_files(client: Client, line: Line, current: str) -> Candidates:
+    return _runs(client, line, current) if current else {}
+
+
+def _workflows(client: Client, *_: object) -> Candidates:
+    return {view.name: "" for view in client.definitions()}
+
+
+def _versions(client: Client, *_: object) -> Candidates:
+    return {f"{view.name}@{view.version}": view.state for view in client.definitions()}
+
+
+def _messages(client: Client, line: Line, _: str) -> Candidates:
+    run = client.show(line.given["run_id"][0])
+    return dict.fromkeys(client.describe(run.name, run.version).schemas[f"{line.name}s"], "")
+
+
+def _schedules(client: Client, *_: object) -> Candidates:
+    return {view.id: "" for view in client.schedules()}
+
+
+def _queues(client: Client, *_: object) -> Candidates:
+    return {view.name: "" for view in client.queues()}
+
+
+def _nodes(client: Client, *_: object) -> Candidates:
+    return {str(view.id): view.address for view in client.nodes()}
+
+
+_BY_METAVAR: Final[dict[str, Callable[[Client, Line, str], Candidates]]] = {
+    "RUN": _runs,
+    "FILE|RUN": _runs_or_files,
+    "NAME@VERSION": _versions,
+    "NAME[@VERSION]": _workflows,
+    "SCHEDULE": _schedules,
+    "QUEUE": _queues,
+    "NODE": _nodes,
+}
+_BY_PARAMETER: Final[dict[tuple[str, str], Callable[[Client, Line, str], Candidates]]] = {
+    ("run", "name"): _workflows,
+    ("run", "--queue"): _queues,
+    ("list", "--name"): _workflows,
+    ("migrate", "name"): _workflows,
+    ("migrate", "--run"): _runs,
+    ("bulk migrate", "name"): _workflows,
+    ("versions", "--name"): _workflows,
+    ("versions diff", "name"): _workflows,
+    ("schedules put", "name"): _workflows,
+    ("signal", "name"): _messages,
+    ("update", "name"): _messages,
+}
