@@ -38,8 +38,8 @@ def amend(
 ) -> None:
     """Correct the code of a deployed version.
 
-    Its parked runs then continue. Live runs that do not fit a new `.rwf` text keep the old one, and are
-    listed. A process has only one code for a Python version, so that must fit every live run, or nothing
+    Its parked runs then continue. Live runs that do not replay on new `.rwf` source keep the old one, and are
+    listed. A process has only one code for a Python version, so every live run must replay on it, or nothing
     is changed; restart the nodes with it, before or after this.
     """
     pairs = list(_read(file))

@@ -35,9 +35,9 @@ _PARKS = (
 
 
 def backup(file: File, node: Url = DEFAULT_URL) -> None:
-    """Back up the whole cluster into a new file, while it goes on.
+    """Back up the running cluster to a new file.
 
-    The backup is the state of one moment. It contains all inputs and results of the runs and the tokens of
+    The backup is a consistent snapshot. It contains all inputs and results of the runs and the tokens of
     callbacks, so only you can read the file. An existing file is never replaced.
     """
     from raftoral.errors import StorageFailed, Unavailable
@@ -127,9 +127,9 @@ def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
 
 
 def restore(file: File, data: NewData, name: Name = "") -> None:
-    """Make a new cluster from a backup.
+    """Create a new cluster from a backup.
 
-    This makes the data folder of its first node. Runs, results, schedules and definitions are as they were.
+    This creates the data folder of its first node. Runs, results, schedules and definitions are as they were.
     Other nodes join it with empty data folders.
     """
     from raftoral.errors import CorruptionError, PeerError
@@ -151,14 +151,19 @@ def recover(
     ],
     also: Annotated[
         list[Path] | None,
-        typer.Option("--also", metavar="DIR", help="The folder of another one, or a copy of it."),
+        typer.Option(
+            "--also", metavar="DIR", help="The data folder of another survivor, or a copy of it."
+        ),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force-new-cluster", help="Do it; the other nodes are lost for ever.")
+        bool,
+        typer.Option(
+            "--force-new-cluster", help="Perform the recovery; the other nodes can never rejoin."
+        ),
     ] = False,
     name: Name = "",
 ) -> None:
-    """Go on after the loss of a majority.
+    """Recover from the loss of a majority of the nodes.
 
     This first shows what is left and what may be lost, and changes nothing. With --force-new-cluster, the folder
     becomes that of the first node of a new cluster. Stop all nodes of the old one before.
@@ -175,7 +180,7 @@ def recover(
         if not force:
             print(
                 "Nothing was changed. If a majority of the nodes still exists, start those nodes instead. "
-                "If it is lost for ever, stop all other nodes and add --force-new-cluster"
+                "If it is lost permanently, stop all other nodes and add --force-new-cluster"
             )
             return
         identity = recovery.make_folder(made, name)

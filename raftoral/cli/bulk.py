@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import RunView
 
 app = typer.Typer(
-    no_args_is_help=True, help="Retry, cancel, signal or migrate all runs that fit a filter."
+    no_args_is_help=True, help="Retry, cancel, signal or migrate runs that match a filter."
 )
 
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask after the preview.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
 AT_ONCE: Final = 8
 
@@ -126,7 +126,7 @@ def migrate(
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Move live runs to another version, if their histories fit it. You can repeat it."""
+    """Migrate live runs to another version, if their histories replay on it. You can repeat it."""
     _each(
         "migrate",
         where,

@@ -9,12 +9,12 @@ import typer
 
 from raftoral.cli.options import DEFAULT_URL, Url, client, refuse, split
 
-app = typer.Typer(no_args_is_help=True, help="Make the certificates for `raftoral start --tls`.")
+app = typer.Typer(no_args_is_help=True, help="Create the certificates for `raftoral start --tls`.")
 
 Dir = Annotated[
     Path, typer.Option("--dir", metavar="DIR", help="Folder of the certificate authority.")
 ]
-Force = Annotated[bool, typer.Option("--force", help="Replace existing files for ever.")]
+Force = Annotated[bool, typer.Option("--force", help="Overwrite existing files.")]
 
 
 @app.command()
@@ -47,9 +47,9 @@ def init(
 
 @app.command()
 def deployer(folder: Dir = Path("certs"), force: Force = False) -> None:
-    """Create the key pair of those who may deploy.
+    """Create the key pair for signing deployments.
 
-    Nodes with `--deploy-key deploy.pub` take only what `raftoral deploy --sign deploy.key` brings.
+    Nodes with `--deploy-key deploy.pub` accept only deployments from `raftoral deploy --sign deploy.key`.
     """
     from raftoral.errors import UsageError
     from raftoral.security.signing import create_keys
@@ -94,7 +94,7 @@ def issue(
 @app.command("client")
 def client_(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Whose it is; the audit log shows that.")
+        str, typer.Argument(metavar="NAME", help="The holder's name, for the audit log.")
     ],
     scope: Annotated[
         str, typer.Option("--scope", help="Some of read,values,act,operate,admin; or all.")
@@ -102,7 +102,7 @@ def client_(
     folder: Dir = Path("certs"),
     force: Force = False,
 ) -> None:
-    """Create a certificate that a client shows instead of a token."""
+    """Create a certificate that a client presents instead of a token."""
     from datetime import UTC, datetime
 
     from raftoral.security import certificates, tokens
@@ -120,7 +120,7 @@ def revoke(
     ],
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Revoke the certificate of a node or a client, for ever.
+    """Revoke the certificate of a node or a client permanently.
 
     A node that still uses it loses its connections, so give it a new one first.
     """

@@ -42,20 +42,20 @@ class Checked:
 
 def check(
     paths: Paths,
-    fix: Annotated[
-        bool, typer.Option("--fix", help="Make the changes that can only be meant so.")
-    ] = False,
-    output: Annotated[
-        Format, typer.Option("--format", help="For people, for programs, or for code hosts.")
-    ] = Format.TEXT,
+    fix: Annotated[bool, typer.Option("--fix", help="Apply the unambiguous fixes.")] = False,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
     app: Annotated[
         str | None,
-        typer.Option("--with", metavar="FILE.py:NAME", help="Compare with its activities."),
+        typer.Option(
+            "--with",
+            metavar="FILE.py:NAME",
+            help="Compare with the activities of this application.",
+        ),
     ] = None,
 ) -> None:
     """Check `.rwf` files, and show how long histories can be.
 
-    It reports all mistakes at once, each with its place and a correction. --with imports the
+    It reports all errors at once, each with its location and a fix. --with imports the
     application and compares the signatures of its activities with what the files declare. Exit code
     0: no errors (there may be warnings); 1: errors.
     """

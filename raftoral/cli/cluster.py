@@ -49,9 +49,9 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 
 
 def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
-    """Explain what is wrong with the cluster, and what helps.
+    """Diagnose the cluster and suggest fixes.
 
-    Exit code 0: all is well (there may be notes); 1: there is an error or a warning, or no node answers.
+    Exit code 0: all is well (there may be notes); 1: there is an error or a warning, or no node responds.
     """
     from raftoral.errors import Unavailable
 
@@ -75,7 +75,7 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 
 
 Why = Annotated[
-    bool, typer.Option("--why", help="Also show the places of each node, and what moves next.")
+    bool, typer.Option("--why", help="Also show the replicas on each node, and what moves next.")
 ]
 
 
@@ -174,7 +174,7 @@ Finish = Annotated[
     bool,
     typer.Option(
         "--finish",
-        help="Enable what is new, once all nodes are upgraded. After that no node can go back.",
+        help="Enable the new features once all nodes are upgraded. No node can be downgraded afterwards.",
     ),
 ]
 

@@ -50,7 +50,7 @@ class Require(Enum):
 class Report:
     """What was found about one workflow that is to be deployed.
 
-    ``takes_over_from`` is the version that new runs take now, 0 for none. ``wrong`` are the reasons not to
+    ``takes_over_from`` is the version that new runs use now, 0 for none. ``wrong`` are the reasons not to
     deploy it.
     """
 
@@ -90,17 +90,19 @@ def deploy(
         bool, typer.Option("--dry-run", help="Check everything and deploy nothing.")
     ] = False,
     confirm: Annotated[
-        bool, typer.Option("--confirm", help="Show what was found, and ask before it deploys.")
+        bool, typer.Option("--confirm", help="Show what was found, and prompt before deploying.")
     ] = False,
     require: Annotated[
         Require,
-        typer.Option("--require", help="`all`: refuse a version that a live run would not fit."),
+        typer.Option(
+            "--require", help="`all`: reject a version that any live run does not replay on."
+        ),
     ] = Require.NEW_ONLY,
     breaking: Annotated[
         bool,
         typer.Option(
             "--breaking",
-            help="Accept changes that callers, stored values or steps to undo depend on.",
+            help="Accept changes that break callers, stored values or compensations.",
         ),
     ] = False,
     sample: Annotated[
@@ -109,18 +111,20 @@ def deploy(
     percent: Share = 100,
     max_failed: MaxFailed = None,
     min_runs: MinRuns = None,
-    note: Annotated[str, typer.Option("--note", help="Why; `raftoral versions` shows it.")] = "",
+    note: Annotated[
+        str, typer.Option("--note", help="The reason; `raftoral versions` shows it.")
+    ] = "",
     sign: Sign = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
     """Deploy `.rwf` files and Python workflows, all or none.
 
-    Before that, the command runs the tests in the files, compares each workflow with the version that new
-    runs take now, compares its activities with those of all nodes, and replays the live runs on it. Live
+    Before that, the command runs the tests in the files, compares each workflow with the version that new runs
+    use now, compares its activities with those of all nodes, and replays the live runs on it. Live
     runs stay on their version in any case. What is deployed already is left as it is. A Python version is a
-    draft until enough nodes have its code. With --percent, new versions are canaries from the first moment.
-    Exit code 0: done; 1: refused, nothing is changed; 5: no node answers that knows it, so repeat the command.
+    draft until enough nodes have its code. With --percent, new versions start as canaries.
+    Exit code 0: done; 1: refused, nothing is changed; 5: the outcome is unknown, so repeat the command.
     """
     if max_failed is not None and percent == 100:
         refuse("--max-failed compares with the version before, so it needs --percent below 100")
@@ -334,7 +338,7 @@ def _checked(
     )
     if mismatched := [node for node, why in missing.items() if is_mismatch(why)]:
         nodes = ", ".join(map(str, mismatched))
-        report.wrong.append(f"its declarations do not fit the functions of node {nodes}")
+        report.wrong.append(f"its declarations do not match the functions of node {nodes}")
     elif definition.kind == "rwf" and missing and all(missing.values()):
         report.wrong.append(f"no node can run it: {next(iter(missing.values()))}")
     if now is None:
@@ -377,7 +381,7 @@ def _warnings(
     for definition, nodes in zip(old, http.missing(old) if old else [], strict=True):
         for node, why in nodes.items():
             if is_mismatch(why):
-                yield f"{definition} does not fit the activities of node {node}: {why}"
+                yield f"{definition} does not match the activities of node {node}: {why}"
     given = {(one.definition.name, one.definition.version) for one in candidates}
     has_registry = any(one.definition.kind == "python" and one.code for one in candidates)
     for view in deployed:

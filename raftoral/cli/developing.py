@@ -18,7 +18,9 @@ def dev(
             help="A Python application (app.py, app.py:NAME or MODULE:NAME), and `.rwf` files.",
         ),
     ] = None,
-    data: Annotated[Path, typer.Option("--data", help="Folder of this node.")] = Path(".raftoral"),
+    data: Annotated[Path, typer.Option("--data", help="The node's data folder.")] = Path(
+        ".raftoral"
+    ),
     http: Annotated[
         str, typer.Option("--http", metavar="HOST:PORT", help="Where the HTTP API listens.")
     ] = "127.0.0.1:7480",
@@ -26,7 +28,7 @@ def dev(
     """Start one node for development.
 
     When you save a file, its workflows have the new code at once, under the same version. Live runs
-    continue with it if it fits their histories; the others are named and wait for code that fits.
+    continue with it if their histories replay on it; the others are listed and wait for compatible code.
     """
     host_port(http, "--http")
     texts = [Path(file) for file in files or () if file.endswith(".rwf")]

@@ -28,10 +28,13 @@ class Form(Enum):
 def graph(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A `.rwf` file, or - for stdin.")],
     form: Annotated[
-        Form, typer.Option("--format", help="Text for pages that paint it, or a picture.")
+        Form, typer.Option("--format", help="Mermaid source, or an SVG image.")
     ] = Form.MERMAID,
     workflow: Annotated[
-        str | None, typer.Option("--workflow", metavar="NAME", help="Which one, of several.")
+        str | None,
+        typer.Option(
+            "--workflow", metavar="NAME", help="The workflow to draw, if the file has several."
+        ),
     ] = None,
     output: Annotated[
         Path | None, typer.Option("--output", "-o", metavar="FILE", help="Where to write it.")

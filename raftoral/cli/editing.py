@@ -6,7 +6,7 @@ from raftoral.cli.options import fail
 
 
 def lsp() -> None:
-    """Answer an editor over standard input and output.
+    """Run the language server on standard input and output.
 
     Speaks the Language Server Protocol; editors start it. Needs pip install 'raftoral[lsp]'.
     """

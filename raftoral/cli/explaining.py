@@ -18,7 +18,7 @@ def explain(
         str | None, typer.Argument(metavar="[CODE]", help="Such as RWF0201 or RPY03.")
     ] = None,
 ) -> None:
-    """Explain a code of the compiler or of the lint.
+    """Explain a diagnostic code of the compiler or linter.
 
     Without one, list them all.
     """

@@ -23,10 +23,10 @@ def fmt(
         bool, typer.Option("--diff", help="Write nothing; print what would change.")
     ] = False,
 ) -> None:
-    """Give `.rwf` files their canonical layout.
+    """Format `.rwf` files.
 
-    There are no options of style. Deprecated syntax is replaced, with the same meaning. Files are rewritten
-    in place, standard input is answered on standard output. Exit code 0: done; 1: a text does not parse (its file is left alone), or
+    There are no style options. Deprecated syntax is replaced, with the same meaning. Files are rewritten
+    in place, standard input is formatted to standard output. Exit code 0: done; 1: a file does not parse (it is left unchanged), or
     --check found something to change.
     """
     from raftoral.lang.diagnostics import Diagnostics
@@ -70,7 +70,7 @@ def _summary(count: int, changed: int, broken: int, *, dry: bool) -> str:
     verb = "would be changed" if dry else "changed"
     words = [f"{changed} {verb}", f"{count - changed - broken} left as they are"]
     if broken:
-        words.append(f"{broken} with mistakes")
+        words.append(f"{broken} with errors")
     return f"{count} file{'s' if count != 1 else ''}: {', '.join(words)}"
 
 

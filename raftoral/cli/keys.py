@@ -11,14 +11,14 @@ from raftoral.cli.options import refuse
 from raftoral.errors import UsageError
 from raftoral.security.keys import create_ring, merge_rings, rotate_ring
 
-app = typer.Typer(no_args_is_help=True, help="Make the keys for `raftoral start --encryption`.")
+app = typer.Typer(no_args_is_help=True, help="Create the keys for `raftoral start --encryption`.")
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")]
 
 
 @app.command()
 def create(file: File) -> None:
-    """Create the key file of a cluster. Without it nobody can read the values, so keep a copy."""
+    """Create the key file of a cluster. The values cannot be read without it, so keep a copy."""
     try:
         create_ring(file)
     except UsageError as error:

@@ -35,7 +35,7 @@ Grace = Annotated[
     typer.Option(
         "--grace",
         metavar="SPAN",
-        help="How long its running activities have to end, in seconds or such as 10m; an hour by default.",
+        help="How long its running activities may take to finish, in seconds or such as 10m; an hour by default.",
     ),
 ]
 
@@ -64,7 +64,7 @@ def remove(
     node: Url = DEFAULT_URL,
     grace: Grace = None,
 ) -> None:
-    """Remove a node from the cluster for ever.
+    """Remove a node from the cluster permanently.
 
     It may be running or not. Other nodes continue its runs, and a spare node replaces it in its groups. You can send this to
     any node, and safely repeat it.
@@ -83,9 +83,9 @@ def remove(
 def leave(
     no_wait: NoWait = False, timeout: Timeout = None, node: Url = DEFAULT_URL, grace: Grace = None
 ) -> None:
-    """Let the node at --node leave the cluster for ever.
+    """Make the node at --node leave the cluster permanently.
 
-    It lets its activities end, hands its runs over to other nodes, deletes its data and stops.
+    It lets its activities finish, hands its runs over to other nodes, deletes its data and stops.
     """
     with client(node) as http:
         views = http.nodes()

@@ -42,25 +42,27 @@ Url = Annotated[
         metavar="URL",
         envvar="RAFTORAL_NODE",
         callback=_or_near,
-        help="The node to talk to, or its data folder. The one whose data folder is in this folder is found without it.",
+        help="The node's URL or data folder. A single node whose data folder is in the current folder is found automatically.",
     ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of text for people.")]
-Reason = Annotated[str, typer.Option("--reason", help="Why; it stands in the history.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+Reason = Annotated[str, typer.Option("--reason", help="The reason; it is recorded in the history.")]
 Request = Annotated[
     str | None,
-    typer.Option("--request", metavar="ID", help="The same id is one change, however often."),
+    typer.Option(
+        "--request", metavar="ID", help="An idempotency key: repeats with the same id apply once."
+    ),
 ]
 OtherUndo = Annotated[
     bool,
     typer.Option(
-        "--other-undo", help="Accept that completed steps would be undone in another way."
+        "--other-undo", help="Accept that completed steps would be compensated differently."
     ),
 ]
 Sign = Annotated[
     Path | None,
     typer.Option(
-        "--sign", metavar="KEY", help="The private key, if the nodes ask for a signature."
+        "--sign", metavar="KEY", help="The private key, if the nodes require a signature."
     ),
 ]
 Attributes = Annotated[
@@ -94,7 +96,7 @@ def leaves_to_subcommand(context: typer.Context) -> bool:
     for param in context.command.params:
         source = context.get_parameter_source(param.name or "")
         if source is not None and source.name == "COMMANDLINE":
-            refuse(f"write {param.opts[0]} behind `{context.invoked_subcommand}`")
+            refuse(f"write {param.opts[0]} after `{context.invoked_subcommand}`")
     return True
 
 

@@ -71,7 +71,7 @@ def _node(
 def _outcomes(one: Tested) -> Iterator[tuple[str, str]]:
     """Yield the name of each test and what is wrong with it, empty if nothing is."""
     if one.broken:
-        yield "the file has mistakes", one.broken
+        yield "the file has errors", one.broken
     for each in one.tried:
         yield each.title, _failure(each)
 

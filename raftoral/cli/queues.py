@@ -41,7 +41,7 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
                 view.name,
                 str(view.running),
                 str(view.waiting),
-                _limit(view.concurrency) if view.declared else "not declared: nothing begins",
+                _limit(view.concurrency) if view.declared else "not declared: nothing starts",
                 "" if view.rate is None else f"{view.rate} in {_span(view.per_ms)}",
                 _limit(view.per_key),
             )
@@ -57,10 +57,11 @@ def set_(
         str, typer.Option("--concurrency", metavar="N", help="How many calls run at once, or none.")
     ] = "",
     rate: Annotated[
-        str, typer.Option("--rate", metavar="N", help="How many begin in that time, or none.")
+        str,
+        typer.Option("--rate", metavar="N", help="How many calls start in each period, or none."),
     ] = "",
     per: Annotated[
-        str, typer.Option("--per", metavar="SPAN", help="The time of the rate, such as 1m.")
+        str, typer.Option("--per", metavar="SPAN", help="The period of the rate, such as 1m.")
     ] = "",
     per_key: Annotated[
         str, typer.Option("--per-key", metavar="N", help="How many run for each key, or none.")
@@ -71,7 +72,7 @@ def set_(
 ) -> None:
     """Change the limits of a queue; those that are not given stay.
 
-    0 as concurrency holds all calls. The limits hold until the code declares others than before.
+    A concurrency of 0 holds back all calls. The limits apply until the code declares different ones.
     """
     from raftoral.replay.effects import Queue
     from raftoral.runtime.views import QueueView

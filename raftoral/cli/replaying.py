@@ -27,17 +27,19 @@ def replay(
     ] = None,
     on: Annotated[
         Path | None,
-        typer.Option("--on", metavar="FILE.rwf", help="A changed text, for histories of `.rwf`."),
+        typer.Option(
+            "--on", metavar="FILE.rwf", help="Changed source, for histories of `.rwf` workflows."
+        ),
     ] = None,
     twice: Annotated[
         bool,
-        typer.Option("--twice", help="Also in processes that order sets of text otherwise."),
+        typer.Option("--twice", help="Also replay in processes with other hash seeds."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Check that exported histories fit the current code.
+    """Check that exported histories replay on current code.
 
-    Exits with 1 if one does not fit. No activity is called, and no node is needed.
+    Exits with 1 if one does not replay. No activity is called, and no node is needed.
     """
     from raftoral.errors import UsageError
     from raftoral.registry.apps import load_app
@@ -127,9 +129,9 @@ def replay_check(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Check that stored histories fit new code, without a cluster.
+    """Replay stored histories on new code, without a cluster.
 
-    Exit code 1: a history does not fit, so its run would stay on its version.
+    Exit code 1: a history does not replay, so its run would stay on its version.
     """
     from raftoral.cli.candidates import candidates_of
     from raftoral.cli.definitions import describe

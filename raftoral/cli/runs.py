@@ -60,20 +60,23 @@ def run(
         ),
     ] = "join",
     queue: Annotated[
-        str | None, typer.Option("--queue", help="Begin when this queue lets it; see `queues`.")
+        str | None,
+        typer.Option("--queue", help="Wait in this queue before starting; see `queues`."),
     ] = None,
     key: Annotated[
-        str, typer.Option("--key", help="What the queue counts by, such as a customer.")
+        str,
+        typer.Option("--key", help="The key for the queue's per-key limit, such as a customer."),
     ] = "",
     priority: Annotated[
-        int, typer.Option("--priority", min=1, max=9, help="In the queue; 1 goes first.")
+        int,
+        typer.Option("--priority", min=1, max=9, help="The priority in the queue; 1 is highest."),
     ] = 5,
     wait: Annotated[
-        bool, typer.Option("--wait", "-w", help="Wait for the end; exit 1 if the run failed.")
+        bool, typer.Option("--wait", "-w", help="Wait for the result; exit 1 if the run failed.")
     ] = False,
     timeout: Annotated[
         float | None,
-        typer.Option("--timeout", min=0, metavar="SECONDS", help="The longest time to wait."),
+        typer.Option("--timeout", min=0, metavar="SECONDS", help="The maximum time to wait."),
     ] = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -152,7 +155,7 @@ def _standing(view: RunView) -> str:
     """Return the status and what the run waits for, in a few words."""
     about = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
     if view.unconfirmed:
-        about = f"{about or 'as one node knows it'} (may be old: most nodes do not answer)"
+        about = f"{about or 'as one node knows it'} (may be stale: most nodes do not respond)"
     return f"{view.status}, {about}" if about else view.status
 
 
@@ -199,7 +202,7 @@ def list_(
     attribute: Attributes = None,
     where: Where = "",
     limit: Annotated[
-        int, typer.Option("--limit", min=1, max=1000, help="The largest number of runs to list.")
+        int, typer.Option("--limit", min=1, max=1000, help="The maximum number of runs to list.")
     ] = 100,
     after: Annotated[
         str | None,
@@ -257,58 +260,70 @@ def show(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Show one run: its status, owner, result or error."""
+    """Show a run: its status, result or error, and next steps."""
     with client(node) as http:
         view = http.show(run_id)
         children = (
             [] if as_json or view.unconfirmed else [*_children(http, view.id, CHILDREN_DEPTH)]
         )
     from raftoral.cli import render
-    from raftoral.runtime.why import why
 
     if as_json:
         render.json(view)
-        return
-    lines = [
-        ("run", view.id),
-        ("workflow", f"{view.name} version {view.version}"),
-        ("status", _standing(view)),
-        ("why", str(why(view, time.time_ns() // 10**6))),
-        *([("to go on", _ways_on(view.id))] if view.status == "parked" and view.owner else []),
-        ("owner", f"node {view.owner}, epoch {view.epoch}, group {view.group}"),
-        ("steps", f"{view.events} settled"),
-        *(("attempt", _attempt(each)) for each in view.attempts),
-        ("started", render.moment(view.started_at)),
-    ]
-    if view.parent:
-        lines.append(("asked by", view.parent))
-    if view.generation:
-        lines.append(("generation", str(view.generation)))
-    if view.attributes:
-        lines.append(("attributes", render.json_text(view.attributes)))
-    if len(view.owners) > 1:
-        owners = (f"node {o.node} from event {o.position}" for o in view.owners if o.node)
-        lines.append(("owners", ", ".join(owners)))
-    lines += [("action", f"{a.what} by {a.by}, {render.moment(a.at)}") for a in view.actions]
-    lines += [("set aside", each) for each in view.set_aside]
+    else:
+        render.facts([*_outcome(view, children), *_background(view)])
+
+
+def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield what a reader looks for first: the status, its cause, and the commands that help."""
+    from raftoral.cli import render
+    from raftoral.runtime.why import why
+
+    yield "run", view.id
+    yield "workflow", f"{view.name} version {view.version}"
+    yield "status", _standing(view)
+    if view.status == "completed":
+        yield "result", render.json_text(view.result)
+    if view.error is not None:
+        yield "error", _error_line(view)
+        if view.error.details:
+            yield "details", render.json_text(view.error.details)
+    yield "why", str(why(view, time.time_ns() // 10**6))
+    yield from (("attempt", _attempt(each)) for each in view.attempts)
+    if children:
+        yield "children", "\n".join(children)
+    if commands := _next_commands(view):
+        yield "next", "\n".join(commands)
+
+
+def _background(view: RunView) -> Iterator[tuple[str, str]]:
+    """Yield the times of a run, where it ran, what operators did to it, and tracebacks."""
+    from raftoral.cli import render
+
+    yield "started", render.moment(view.started_at)
     if view.ended_at is not None:
         took = (view.ended_at - view.started_at) / 1000
-        lines.append(("ended", f"{render.moment(view.ended_at)} after {took:.3f} s"))
-    if view.status == "completed":
-        lines.append(("result", render.json_text(view.result)))
-    if view.error is not None:
-        lines.append(("error", _error_line(view)))
-        if view.error.details:
-            lines.append(("details", render.json_text(view.error.details)))
-        if view.error.traceback:
-            lines.append(("traceback", view.error.traceback))
-    if children:
-        lines.append(("children", "\n".join(children)))
-    traced = [each for each in view.attempts if each.traceback][:1]
-    lines += [
-        ("traceback", f"of the last attempt of {each.path}\n{each.traceback}") for each in traced
-    ]
-    render.facts(lines)
+        yield "ended", f"{render.moment(view.ended_at)} after {took:.3f} s"
+    if view.parent:
+        yield "started by", view.parent
+    if view.generation:
+        yield "generation", str(view.generation)
+    yield "history", f"{view.events:,} event{'s' * (view.events != 1)}"
+    if view.attributes:
+        yield "attributes", render.json_text(view.attributes)
+    if view.owner:
+        yield "owner", f"node {view.owner}"
+    if len(view.owners) > 1:
+        yield (
+            "owners",
+            ", ".join(f"node {o.node} from event {o.position}" for o in view.owners if o.node),
+        )
+    yield from (("action", f"{a.what} by {a.by}, {render.moment(a.at)}") for a in view.actions)
+    yield from (("set aside", each) for each in view.set_aside)
+    if view.error is not None and view.error.traceback:
+        yield "traceback", view.error.traceback
+    if traced := next((each for each in view.attempts if each.traceback), None):
+        yield "traceback", f"of the last attempt of {traced.path}\n{traced.traceback}"
 
 
 def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
@@ -340,12 +355,24 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
         yield f"and {len(asked) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
 
 
-def _ways_on(run_id: str) -> str:
-    """Return what helps a run that its own code, or a step, has parked."""
-    return (
-        "`raftoral amend FILE` corrects its code; "
-        f"`raftoral resume {run_id}` tries again; `raftoral cancel {run_id}` undoes it"
-    )
+def _next_commands(view: RunView) -> list[str]:
+    """Return the commands that help a run which makes no progress by itself."""
+    run_id = shlex.quote(view.id)
+    if view.status == "failed":
+        return [
+            f"`raftoral history {run_id}` lists its steps",
+            f"`raftoral repl {run_id}` opens it in the debugger",
+            f"`raftoral retry {run_id}` continues it from the failure",
+        ]
+    if view.status == "parked" and view.owner:
+        return [
+            "`raftoral amend FILE` corrects its code",
+            f"`raftoral resume {run_id}` tries again",
+            f"`raftoral cancel {run_id}` compensates its steps and ends it",
+        ]
+    if view.status == "paused" and not view.queue:
+        return [f"`raftoral resume {run_id}` continues it"]
+    return []
 
 
 def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
@@ -363,7 +390,7 @@ def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | No
 def history(
     run_id: RunIdArgument,
     local: Annotated[
-        bool, typer.Option("--local", help="Read the node's own copy, which may be old.")
+        bool, typer.Option("--local", help="Read the node's own copy, which may be stale.")
     ] = False,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Continue until the run has ended.")
@@ -371,7 +398,10 @@ def history(
     generation: Annotated[
         int | None,
         typer.Option(
-            "--generation", min=0, metavar="N", help="An earlier one of a run that began anew."
+            "--generation",
+            min=0,
+            metavar="N",
+            help="An earlier generation of a run that continued as new.",
         ),
     ] = None,
     export: Annotated[

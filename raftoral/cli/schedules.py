@@ -91,27 +91,33 @@ def put(
         ),
     ] = "{}",
     zone: Annotated[
-        str, typer.Option("--zone", help="Whose clock, such as Europe/Berlin.")
+        str, typer.Option("--zone", help="The time zone, such as Europe/Berlin.")
     ] = "UTC",
     version: Annotated[
-        int | None, typer.Option("--version", min=1, help="The newest one each time if not given.")
+        int | None,
+        typer.Option("--version", min=1, help="Default: the newest version at each start."),
     ] = None,
     overlap: Annotated[
         str,
         typer.Option(
-            "--overlap", help=f"While the last run goes on: {', '.join(OVERLAPS)}.", metavar="WHAT"
+            "--overlap",
+            help=f"If the previous run is still live: {', '.join(OVERLAPS)}.",
+            metavar="WHAT",
         ),
     ] = "skip",
     start: Annotated[
-        str | None, typer.Option("--start", metavar="INSTANT", help="No time before it counts.")
+        str | None,
+        typer.Option("--start", metavar="INSTANT", help="Start no runs before this time."),
     ] = None,
     end: Annotated[
-        str | None, typer.Option("--end", metavar="INSTANT", help="No time after it counts.")
+        str | None, typer.Option("--end", metavar="INSTANT", help="Start no runs after this time.")
     ] = None,
     catch_up: Annotated[
         str | None,
         typer.Option(
-            "--catch-up", metavar="SPAN", help="Leave out what is later than that; 7d if not given."
+            "--catch-up",
+            metavar="SPAN",
+            help="Skip missed runs that are older than this. Default: 7d.",
         ),
     ] = None,
     node: Url = DEFAULT_URL,
@@ -174,7 +180,7 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     if view.current:
         lines.append(("current", view.current))
     if view.missed:
-        lines.append(("missed", f"{view.missed} times, whose runs begin one after the other"))
+        lines.append(("missed", f"{view.missed} times, whose runs start one after the other"))
     if view.waiting_at:
         lines.append(("waiting", f"the run of {_moment(view.waiting_at)}"))
     if view.warning:

@@ -55,13 +55,13 @@ def update(
     ] = None,
     timeout: Annotated[
         float | None,
-        typer.Option("--timeout", min=0, metavar="SECONDS", help="Wait at most so long."),
+        typer.Option("--timeout", min=0, metavar="SECONDS", help="The maximum time to wait."),
     ] = None,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Send an update to a run and print its answer.
+    """Send an update to a run and print its result.
 
-    Exits with 1 if the run rejects it, or does not answer in time.
+    Exits with 1 if the run rejects it, or does not respond in time.
     """
     from raftoral.cli import render
 
@@ -126,7 +126,7 @@ def fail_(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Let a callback fail, by its token."""
+    """Fail a callback, by its token."""
     more = read_json(details, "--details")
     if not isinstance(more, dict):
         refuse('--details is a JSON object such as {"code": 51}')
@@ -138,7 +138,7 @@ def fail_(
 
 
 def beat(token: Token, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
-    """Send a heartbeat for a callback: the work on it goes on."""
+    """Send a heartbeat for a callback, by its token."""
     with client(node) as http:
         http.beat_callback(_token(token))
     done("the heartbeat is recorded", as_json)

@@ -116,7 +116,7 @@ def start(
     the first one without --join, and the others with its address.
 
     Each option can also be an environment variable (RAFTORAL_STOP_GRACE for --stop-grace) or a line of the
-    file --config (stop_grace = 8). `raftoral config` shows what counts.
+    file --config (stop_grace = 8). `raftoral config` shows the effective values.
     """
     join = next(each for each in found if each.setting.name == "join")
     if bootstrap and join.value:

@@ -85,7 +85,7 @@ def run_tests(
     ] = None,
     crash: Annotated[
         Crash | None,
-        typer.Option("--crash", help="Run each test again for each event, with a crash behind it."),
+        typer.Option("--crash", help="Run each test again for each event, with a crash after it."),
     ] = None,
     faults: Annotated[
         Faults | None,
@@ -97,19 +97,17 @@ def run_tests(
             "--coverage", help="Show which lines and branches of workflows no test reaches."
         ),
     ] = False,
-    output: Annotated[
-        Format, typer.Option("--format", help="For people, for a TAP harness, or for CI servers.")
-    ] = Format.TEXT,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
 ) -> None:
-    """Run the tests of `.rwf` files, on a clock that jumps.
+    """Run the tests of `.rwf` files, on a simulated clock.
 
-    Nothing is called but what a test mocks, and no node is needed. With --crash every, the history
-    and the time of each run with a crash have to be those of the run without. With --faults each,
+    Only mocks are called, and no node is needed. With --crash every, the history
+    and the time of each run with a crash must equal those of the run without one. With --faults each,
     each attempt of an activity fails once with each error that it declares and once with
     Unavailable: the run has to end, and only with errors that are declared or the language's own.
-    --coverage lists the lines that no run reaches: statements, and branches (the ways of an
+    --coverage lists the lines that no run reaches: statements, and branches (those of an
     if, a match, a loop, a catch, a parallel, a race, an await with else and a require).
-    Exit code 0: all tests pass; 1: one does not, or a file has mistakes.
+    Exit code 0: all tests pass; 1: one does not, or a file has errors.
     """
     harder = Harder(crashes=crash is not None, faults=faults is not None, coverage=coverage)
     found = (_tested(source, harder) for source in sources(paths or ["."]))
@@ -201,7 +199,7 @@ def _print_text(found: Iterator[Tested]) -> list[Tested]:
     for one in found:
         done.append(one)
         if one.broken:
-            print(f"{one.path}: not run, it has mistakes")
+            print(f"{one.path}: not run, it has errors")
             render.reports(one.broken)
             continue
         print(one.path if one.tried else f"{one.path}: no tests")
@@ -235,7 +233,7 @@ def summary(done: Sequence[Tested]) -> str:
         words.append(f"{failed} failed")
     broken = sum(1 for one in done if one.broken)
     if broken:
-        words.append(f"{_counted(broken, 'file')} with mistakes")
+        words.append(f"{_counted(broken, 'file')} with errors")
     crashes = sum(each.crashes for each in tried)
     if crashes:
         words.append(f"{_counted(crashes, 'run')} with a crash")

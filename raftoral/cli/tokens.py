@@ -8,7 +8,7 @@ import typer
 
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, leaves_to_subcommand, tell
 
-app = typer.Typer(help="List the tokens of the API, make one, or revoke one.")
+app = typer.Typer(help="List, create or revoke API tokens.")
 
 
 @app.callback(invoke_without_command=True)
@@ -35,12 +35,10 @@ def create(
     expires: Annotated[
         str, typer.Option("--expires", metavar="SPAN", help="How long it is valid.")
     ] = "90d",
-    name: Annotated[
-        str, typer.Option("--name", help="Whose it is; the audit log shows that.")
-    ] = "",
+    name: Annotated[str, typer.Option("--name", help="The holder's name, for the audit log.")] = "",
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Make a token and print it. It cannot be shown again.
+    """Create a token and print it. It cannot be shown again.
 
     read: names and states. values: inputs, results and messages. act: start, signal, update, retry, resume.
     operate: pause, cancel, terminate, fork, deploy, schedules, queues. admin: nodes, tokens, backups.

@@ -195,7 +195,7 @@ app.command()(compare)
 
 @app.command()
 def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
-    """Let no new run take a version; its runs go on."""
+    """Start no new runs on a version; its live runs continue."""
     _set(node, version, "retiring", note)
     print(f"{version} takes no new runs")
     with client(node) as http:
@@ -223,10 +223,10 @@ def migrate(
     other_undo: OtherUndo = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Move live runs to another version that fits.
+    """Migrate live runs to a compatible version.
 
-    That is one which repeats their histories. They keep their ids, cells, timers and mail. Those that do not fit stay, and are listed. You can go back
-    in the same way, as long as the older version still fits. Exit code 1: at least one run stayed.
+    A version is compatible if their histories replay on it. They keep their ids, cells, timers and pending messages. Other runs stay, and are listed. You can migrate back
+    in the same way, as long as the older version is compatible. Exit code 1: at least one run stayed.
     """
     from raftoral.cli import render
     from raftoral.cli.fitting import LIVE, all_runs
@@ -244,7 +244,7 @@ def migrate(
             except (RunConflict, Unavailable) as error:
                 stayed += 1
                 render.line(str(error).splitlines()[0])
-    print(f"{moved} runs go on with {name}@{new}, {stayed} stay on version {old}")
+    print(f"{moved} runs continue with {name}@{new}, {stayed} stay on version {old}")
     if stayed:
         raise typer.Exit(1)
 

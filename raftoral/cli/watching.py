@@ -24,7 +24,7 @@ Table: TypeAlias = tuple[str, tuple[str, ...], list[tuple[str, ...]]]
 
 
 def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
-    """List what needs a person, one line for each cause.
+    """List runs that need attention, grouped by cause.
 
     With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
     """
@@ -44,11 +44,11 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 def top(
     where: Where = "",
     every: Annotated[
-        float, typer.Option("--every", min=0.2, metavar="SECONDS", help="How often to look.")
+        float, typer.Option("--every", min=0.2, metavar="SECONDS", help="The refresh interval.")
     ] = 2.0,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Watch the cluster, what needs a person and the newest runs.
+    """Watch the cluster, its problems and the newest runs.
 
     Ctrl-C ends it. In a pipe it prints once.
     """
@@ -78,7 +78,7 @@ def _screen(http: Client, where: str) -> list[Table]:
         _causes(http.attention(), 8),
         (
             f"Runs: {totals or 'none'}",
-            ("id", "workflow", "node", "where it stands"),
+            ("id", "workflow", "node", "pending step"),
             [(r.id, f"{r.name} v{r.version}", str(r.owner), why(r, _now()).line) for r in runs],
         ),
     ]
