@@ -74,7 +74,23 @@ def test_lists_add_up_and_the_original_flags_work(monkeypatch):
     started = []
     monkeypatch.setattr(serving, "_run", lambda found: started.append(serving.arguments(found)))
     assert (
-        main(["start", "-l", "h:1", "--listen", "h:1", "--peers", "a:1,b:1", "--join", "c:1", "--origins", "x", "--origins", "y"])
+        main(
+            [
+                "start",
+                "-l",
+                "h:1",
+                "--listen",
+                "h:1",
+                "--peers",
+                "a:1,b:1",
+                "--join",
+                "c:1",
+                "--origins",
+                "x",
+                "--origins",
+                "y",
+            ]
+        )
         == 0
     )
     assert main(["start", "--bootstrap"]) == 0
