@@ -124,9 +124,9 @@ NoWait = Annotated[
 def replicas(
     count: Count = None, no_wait: NoWait = False, node: Url = DEFAULT_URL, as_json: AsJson = False
 ) -> None:
-    """Show or change how many copies each group has, and how many failures the cluster survives.
+    """Show or change how many copies each group has: 3 or 5.
 
-    The groups change a few at a time while runs continue. The command waits for that, as far as the nodes that
+    Three survive one failure, five survive two. The groups change a few at a time while runs continue. The command waits for that, as far as the nodes that
     are up can do it. If you interrupt it, the change continues.
     """
     with client(node) as http:

@@ -312,7 +312,7 @@ def _background(view: RunView) -> Iterator[tuple[str, str]]:
     if view.attributes:
         yield "attributes", render.json_text(view.attributes)
     if view.owner:
-        yield "owner", f"node {view.owner}"
+        yield "owner", f"node {view.owner}, in execution group {view.group}"
     if len(view.owners) > 1:
         yield (
             "owners",

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CodecFailed, UsageError
 from raftoral.system import locked_folder, sync_file, sync_folder
+from raftoral.textfiles import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -201,12 +202,12 @@ def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
 
 def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
     try:
-        ring = json.loads(path.read_bytes())
+        ring = json.loads(read_text(path))
         digest_key = bytes.fromhex(ring["digest"])
         keys = {bytes.fromhex(name): bytes.fromhex(key) for name, key in ring["keys"]}
     except OSError as error:
         raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, RecursionError):
         digest_key, keys = b"", {}
     if {*map(len, keys)} != {ID_BYTES} or {*map(len, (digest_key, *keys.values()))} != {KEY_BYTES}:
         raise UsageError(f"{path} is not a key file from `raftoral keys create`")

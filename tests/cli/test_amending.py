@@ -46,7 +46,7 @@ def test_a_parked_run_goes_on_with_amended_code(
         parked = next(view for view in client.watch("r") if view.status == "parked")
         assert parked.reason == f"KeyError: 'desk' at {file}:14"
         assert main(["show", "r", "--node", url]) == 0
-        assert "to go on  `raftoral amend FILE` corrects its code" in capsys.readouterr().out
+        assert "next      `raftoral amend FILE` corrects its code" in capsys.readouterr().out
         file.write_text(APP.replace('"pay", pay', '"charge", pay'))
         assert main(["amend", f"{file}:registry", "--node", url]) == 1
         assert "1 of 1 live runs of order version 1 do not fit" in capsys.readouterr().err

@@ -342,12 +342,13 @@ def test_list_show_status_nodes(served: Served, capsys: pytest.CaptureFixture[st
     for args, says in (
         (["list"], ["id", "slow v1", "running", "failed"]),
         (["list", "--status", "failed", "--limit", "1"], ["broken v1"]),
-        (["show", "s"], ["running, waits for ship", "node 1, epoch 7"]),
+        (["show", "s"], ["running, waits for ship", "node 1, in execution group "]),
         (["show", "s"], ["payments.charge: attempt 4, ConnectionError: refused, again in 8 s"]),
         (
             ["show", "s"],
             ["ship (all[1]/ship): attempt 2, running for 61 s, last heartbeat {'page'"],
         ),
+        (["show", "b"], ["status    failed\nerror     CardDeclined", "`raftoral retry b`"]),
         (["show", "b"], ["CardDeclined: no money", '"code": "51"', "after 1.000 s"]),
         (["status"], ["c1", "node 1", "9 of 9"]),
         (["groups"], ["group", "node 1", "9 of 9"]),
@@ -447,7 +448,7 @@ def test_a_removal_that_cannot_be_is_told(
     assert main(["nodes", "remove", "9"]) == 3
     assert "the nodes are: 1 (a), 2 (b)" in capsys.readouterr().err
     assert main(["nodes", "--node", served.url, "remove", "2"]) == 2
-    assert "write --node behind `remove`" in capsys.readouterr().err
+    assert "write --node after `remove`" in capsys.readouterr().err
     assert main(["nodes", "leave"]) == 0
     assert served.node.removed == ["1"]
     assert "no other node is known that could show the progress" in capsys.readouterr().out

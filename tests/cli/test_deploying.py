@@ -167,13 +167,13 @@ def test_live_runs_move_to_a_version_that_fits_them(
     node.deploy(later.replace("return payment", 'return "{payment}, {status}"'))
     move = ["migrate", "order", "--from", "1", "--to", "2"]
     assert main(move) == 0
-    assert "2 runs go on with order@2, 0 stay" in capsys.readouterr().out
+    assert "2 runs continue with order@2, 0 stay" in capsys.readouterr().out
     node.signal("o-1", "go")
     assert node.wait("o-1").result == "O-1, reserved"
     assert main(["migrate", "order", "--from", "2", "--to", "1"]) == 1
     shown = capsys.readouterr().out
     assert "run o-3 does not fit order version 1: " in shown
-    assert "0 runs go on with order@1, 1 stay" in shown
+    assert "0 runs continue with order@1, 1 stay" in shown
     node.signal("o-3", "go")
     assert node.wait("o-3").result == "O-3, reserved"
 

@@ -92,7 +92,7 @@ def test_a_broken_text_is_reported_and_left_alone(tmp_path: Path, capsys: Captur
     assert ugly.read_text() == NEAT
     shown = capsys.readouterr().err
     assert f"--> {broken}:1:27" in shown
-    assert "2 files: 1 changed, 0 left as they are, 1 with mistakes" in shown
+    assert "2 files: 1 changed, 0 left as they are, 1 with errors" in shown
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ def test_declarations_are_compared_with_the_signatures_on_the_nodes(started, tmp
         assert "RWF0702" in capsys.readouterr().err
     with started(Registry(activities=[changed])) as node:
         assert main(["deploy", str(good)]) == 0
-        assert "warning: refund version 1 does not fit the activities" in capsys.readouterr().out
+        assert "warning: refund version 1 does not match the activities" in capsys.readouterr().out
         assert not node.deploy(TEXT)[0].new
 
 
@@ -109,6 +109,6 @@ def test_parked_runs_move_on_without_their_code(started, tmp_path, capsys):
         assert main(["migrate", "order", "--from", "1", "--to", "2"]) == 1
         shown = capsys.readouterr().out
         assert "run unfit does not fit order version 2" in shown
-        assert "2 runs go on with order@2, 1 stay" in shown
+        assert "2 runs continue with order@2, 1 stay" in shown
         node.signal("a", "go")
         assert (node.wait("a", 20).result, node.wait("b", 20).status) == (2, "cancelled")

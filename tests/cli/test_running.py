@@ -31,7 +31,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
         (
             ["skip", "r", "undo/pay", "--reason", "by hand"],
             ("skip", ("r", "undo/pay"), {"reason": "by hand"}),
-            "run r goes on without `undo/pay`",
+            "run r continues without `undo/pay`",
         ),
         (["pause", "r"], ("pause", ("r",), {"reason": ""}), "raftoral resume r"),
         (["resume", "r"], ("resume", ("r",), {}), "run r continues"),

@@ -200,7 +200,7 @@ def test_a_file_with_mistakes_is_not_run(folder: Path, capsys: Capture) -> None:
     shown = capsys.readouterr()
     assert "error[RWF0201]: cannot find `agian`" in shown.out
     assert "  ok      four times\n" in shown.out
-    assert shown.err == "2 files: 1 test passed, 1 file with mistakes\n"
+    assert shown.err == "2 files: 1 test passed, 1 file with errors\n"
 
 
 def test_a_path_that_is_not_there_is_a_wrong_call(capsys: Capture) -> None:
