@@ -1,6 +1,6 @@
 """`make bench RIVALS=1`: the same ten steps on Raftoral, Restate and DBOS; writes the table of docs/comparison.md.
 
-Needs npm and the programs of a PostgreSQL server. All systems listen on loopback only, sync to the disk of
+Needs npm, ``unshare``, ``ip`` and the programs of a PostgreSQL server. All systems listen on loopback only, sync to the disk of
 ``TMPDIR``, and send no telemetry.
 """
 

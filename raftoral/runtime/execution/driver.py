@@ -398,7 +398,7 @@ class Driver:
             self._answered([settlement], sealed)
             return
         if not self._settlements:
-            asyncio.get_running_loop().call_soon(lambda: self.closed or self.flush())
+            asyncio.get_running_loop().call_soon(lambda: None if self.closed else self.flush())
         self._settlements.append((settlement, sealed))
 
     def flush(self) -> None:

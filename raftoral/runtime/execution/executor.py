@@ -354,7 +354,7 @@ class Executor:
         except CodecFailed as error:
             core.stuck = str(error)
             return live
-        core.opened = live.vault = Vault(sealer, self._port, run, partial(self._opened, run.id))
+        core.opened = live.vault = Vault(sealer, run, partial(self._opened, run.id))
         self._build(live)
         return live
 

@@ -16,6 +16,17 @@ from typing import Any
 SECONDS_MAX = 120
 """How long a program may take beyond its measurement."""
 
+OFFLINE = (
+    "unshare",
+    "--map-root-user",
+    "--net",
+    "sh",
+    "-c",
+    'ip link set lo up && exec "$@"',
+    "sh",
+)
+"""Runs a program with loopback as its only network: Restate calls GitHub at its start, also without telemetry."""
+
 
 def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **env: str) -> Any:
     """Return the figures of one program in a new folder, and leave none of its processes running."""
@@ -29,7 +40,7 @@ def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **en
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
         tempfile.TemporaryFile("w+", errors="replace") as log,
         subprocess.Popen(
-            [python, program, str(nodes), str(seconds)],
+            [*(OFFLINE if system == "restate" else ()), python, program, str(nodes), str(seconds)],
             cwd=folder,
             env=inherited | env,
             stdout=subprocess.PIPE,

@@ -83,7 +83,8 @@ async def main(seconds: float, version: str, service: str, ingress: str, admin: 
     async with aiohttp.ClientSession(skip_auto_headers=["content-type"]) as http:
 
         async def post(url: str, body: object = None) -> object:
-            async with http.post(url, json=body) as response:
+            headers = {} if body is None else {"content-type": "application/json"}
+            async with http.post(url, json=body, headers=headers) as response:
                 if not response.ok:
                     raise ConnectionError(f"{url}: {await response.text()}")
                 return await response.json()
