@@ -323,6 +323,7 @@ class Drill:
         except TimeoutError:
             raise DrillFailed(f"{name}: not done after {PHASE_SECONDS_MAX} s") from None
         now = time.monotonic()
+        notes += [f"FAILED so far: {line}" for line in self._verdict.violations[:1]]
         self._say(", ".join([f"{now - self._began:4.0f} s  {name}: {now - began:.0f} s", *notes]))
 
     @asynccontextmanager
