@@ -114,7 +114,7 @@ class Sealer:
                 pass
         fields: list[Any] = [*event]
         failure = _failure_field(event)
-        for at, name in _sealed_fields(type(event)):
+        for at, name in _sealed_fields(event._fields):
             if name == "call":
                 fields[at] = pack(await self._seal_packed(fields[at]))
             else:
@@ -140,8 +140,8 @@ class Sealer:
 
 
 @cache
-def _sealed_fields(kind: type[history.Event]) -> list[tuple[int, str]]:
-    return [each for each in enumerate(kind._fields) if each[1] in ("call", *_FIELDS)]
+def _sealed_fields(names: tuple[str, ...]) -> list[tuple[int, str]]:
+    return [each for each in enumerate(names) if each[1] in ("call", *_FIELDS)]
 
 
 def _failure_field(event: history.Event) -> str:
