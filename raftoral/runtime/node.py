@@ -58,7 +58,7 @@ class Node(Calls):
     - ``registry``: the application's workflows and activities.
     - ``data``: the node's own data folder; None keeps everything in memory. Such a node runs workflows, but
       does not vote beside nodes with data folders, and leaves the cluster when it stops. Processes with the
-      same settings share a folder: one is the node, the others ask it, and one of them takes over when it ends.
+      same settings share a folder: one is the node, the others call it, and one of them takes over when it ends.
     - ``role``: a ``client`` sends its calls to the process that has the ``data`` folder, and never executes runs
       itself; `Unavailable` if there is none. A ``server`` may become the node. None is a server, except for a
       `BlockingNode` that is started during ``django.setup()``: see docs/django.md.
@@ -67,11 +67,11 @@ class Node(Calls):
     - ``http``: where the HTTP API listens, for `raftoral` commands and clients, such as ``127.0.0.1:7480``,
       or ``unix:PATH`` for a Unix socket. None: there is no HTTP API.
     - ``trust``: who needs no token there: ``none``; this ``user`` on loopback, as with ``dev``; or ``all``, behind a
-      proxy that checks who asks. ``origins`` are the web pages that may call the API.
+      proxy that authenticates callers. ``origins`` are the web pages that may call the API.
     - ``grpc``: where the same API listens for gRPC; it needs the extra ``grpc``.
     - ``https``: serve it by TLS, with the certificate of ``tls``, or with ``https_cert`` and ``https_key``.
-    - ``join``: the addresses of the nodes, or a DNS name that stands for all of them; the same for every
-      node. Empty for the first node, if it founds the cluster alone.
+    - ``join``: the addresses of the nodes, or a DNS name that resolves to all of them; the same for every
+      node. Empty for the first node, if it bootstraps the cluster alone.
     - ``expect``: how many nodes found a cluster together, if those of ``join`` have none yet.
     - ``groups``: the number of execution groups; only for a new cluster.
     - ``replicas``: the copies of each group in a new cluster: 3, or 5 to survive two failures. `set_replicas`
@@ -81,7 +81,7 @@ class Node(Calls):
     - ``tls_mode``: ``accept``, ``prefer`` and ``require`` take a running cluster to TLS, in this order.
     - ``remove_lost_after``: after so many seconds without contact, other nodes remove this one, if
       they can replace it in all its groups. None: never.
-    - ``stop_grace``: how many seconds activities that are under way have to end when the node stops.
+    - ``stop_grace``: how many seconds activities in flight have to end when the node stops.
     - ``takeover_after``: how many seconds a silent node keeps its runs. If its port refuses connections, its
       process has ended, and the others take over at once. Use the same value on every node.
     - ``zone``: what may fail together with this node, such as its rack or data centre. Groups are
@@ -90,7 +90,7 @@ class Node(Calls):
       ``id_retention``: how long its id cannot be used again. A workflow may set its own times. Use the
       same values on every node. Time when the cluster is down does not count.
     - ``dev``: for development on one node. An edited workflow takes the place of what is deployed under its
-      version. Live runs continue with it if it fits their histories; the log names the others.
+      version. Live runs continue with it if their histories replay on it; the log names the others.
     - ``encryption``: a file from `raftoral keys create`, or a `Codec`: the values of new runs are stored and sent
       encrypted, but for the searched cells named in ``plain_cells``. Use the same on every node.
     - ``deploy_key``: a file with the public key that deployments from outside must be signed for. What the
@@ -255,10 +255,10 @@ class Node(Calls):
     async def stop(self) -> None:
         """Stop the node. Other nodes continue its runs, or this one does after the next start.
 
-        It begins no more activities, and those that are under way have the time of ``stop_grace`` to end;
-        meanwhile it still answers requests. Then async activities are cancelled. A plain one cannot be, so
-        this waits for it, and no other node begins the same step until then. An activity that uses `remember`
-        ends behind the part that it does. If you cancel `stop`, or call it again meanwhile, the node stops at
+        It starts no more activities, and those in flight have ``stop_grace`` to end;
+        meanwhile it still serves requests. Then async activities are cancelled. A plain one cannot be, so
+        this waits for it, and no other node starts the same step until then. An activity that uses `remember`
+        ends after its current part. If you cancel `stop`, or call it again meanwhile, the node stops at
         once. It stays a member of the cluster.
         """
         if self._process != os.getpid():
@@ -328,7 +328,7 @@ class Node(Calls):
         return self._running().node
 
     async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
-        """Leave the cluster for ever, then stop this node. Running activities have ``grace`` to end, or an hour.
+        """Leave the cluster permanently, then stop this node. Running activities have ``grace`` to end, or an hour.
 
         Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
         then continues to leave.

@@ -42,7 +42,7 @@ def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> 
 
     The arguments are those of `run`, whose outcome is returned. `AssertionError` names the history that
     was not repeated, with both sides: the code depends on the order of a set, on a hash, or on what is
-    left from another run. A Python workflow has to stand at the top of a module.
+    left from another run. A Python workflow has to be defined at module level.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
     where = where_of(workflow)
