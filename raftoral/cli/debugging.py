@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _TARGET = typer.Argument(
     metavar="FILE|RUN",
-    help="An exported history (.rhx), a `.rwf` file with a test, or the id of a run.",
+    help="An exported history (.rhx), a `.rwf` or `.py` file, or the id of a run.",
 )
 On = Annotated[
     str | None, typer.Option("--on", metavar="FILE|vN", help="Other code to replay it on.")
@@ -73,10 +73,10 @@ def repl(
     ] = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Debug a workflow or a run: step forwards and back.
+    """Try and debug a workflow or a run: step forwards and back.
 
-    Nothing that you do in it changes the cluster. Type `help` for its commands. Exit code 1: the run could not be
-    opened, and no other one was.
+    A file is reloaded when you save it. Only the command `deploy` changes a cluster, and it asks first. Type `help`
+    for the commands. Exit code 1: nothing could be opened.
     """
     from raftoral.errors import RaftoralError
     from raftoral_repl.app import Pipe, converse
@@ -85,7 +85,7 @@ def repl(
     if demo and target:
         refuse("--demo opens a run of its own; leave one of both out")
     with _session(node, app) as session:
-        problem = ""
+        problem, session.may_deploy = "", True
         try:
             if target or demo:
                 session.open(target or DEMO, on, generation)
@@ -105,7 +105,8 @@ def repl(
 
             with FullScreen(session) as screen:
                 converse(session, screen, problem)
-    raise typer.Exit(1 if problem and session.opened is None else 0)
+    draft = session.sources.draft
+    raise typer.Exit(1 if problem and not session.opened and (not draft or draft.problem) else 0)
 
 
 def debug(

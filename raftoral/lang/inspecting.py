@@ -76,6 +76,7 @@ class Inspector:
         self._program = _checked(self.source, find)
         self.units = self._program.units
         """All workflows of the text."""
+        self.has_tests = bool(self._program.trials)
         if not self.units and not name:
             self._program = _checked(Source(source.path, self.source.text + _EMPTY), find)
         self.imported = self._program.sources

@@ -73,12 +73,12 @@ def say(terminal: Terminal, lines: Iterable[Line | str]) -> None:
 def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
     """Answer commands until the user leaves. ``problem`` says why no run could be opened."""
     say(terminal, [Line(f"error: {problem}", "error")] if problem else [])
-    say(
-        terminal,
-        words.opened(session)
-        if session.opened
-        else ["`open` opens a run, `runs` and `help` list more"],
-    )
+    if session.opened or (session.sources.draft and not problem):
+        say(terminal, words.opened(session))
+    elif session.sources.draft:
+        say(terminal, [Line("correct it and save; in a pipe, type `reload`", "note")])
+    else:
+        say(terminal, ["`open` opens a run, `runs` and `help` list more"])
     while True:
         try:
             say(terminal, execute(session, terminal.read()))
@@ -103,7 +103,7 @@ class Checked(NamedTuple):
 
 def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
     """Run commands up to the first bad one. A divergence that no `expect-diverge` names is reported last."""
-    seen = dict.fromkeys(session.run.histories)
+    seen = dict.fromkeys(session.run.histories if session.opened else ())
     for number, text in commands_of(lines):
         if not text.strip() or text.lstrip().startswith("#"):
             continue
@@ -118,7 +118,8 @@ def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
             yield done._replace(code=BAD_SCRIPT, wrong=str(error))
             return
         yield done
-        seen[session.run.current] = None
+        if session.opened:
+            seen[session.run.current] = None
     for history in seen:
         if history.trace.problem and not history.may_diverge:
             wrong = "\n".join(line.text for line in words.ending(history))

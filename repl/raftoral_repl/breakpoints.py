@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
+from weakref import WeakKeyDictionary
 
 from raftoral.errors import UsageError
 from raftoral.replay.history import Event
@@ -31,7 +32,9 @@ class Breakpoint:
     condition: str = ""
     once: bool = False
     enabled: bool = True
-    _known: tuple[Trace, dict[int, str]] | None = field(default=None, repr=False)
+    _known: WeakKeyDictionary[Trace, dict[int, str]] = field(
+        default_factory=WeakKeyDictionary, repr=False
+    )
 
     def __str__(self) -> str:
         return f"{self.what or 'any error'}{self.condition and ' if '}{self.condition}"
@@ -61,16 +64,19 @@ class Breakpoint:
                 for at, words in hits.items()
                 if found.get(trace.stops[at].statement) is True
             }
-        self._known = trace, hits
+        self._known[trace] = hits
+
+    def move(self, place: str) -> None:
+        """Stop at another place from now on."""
+        self.what = place
+        self._known.clear()
 
     def hits(self, trace: Trace) -> dict[int, str]:
         """Return its stops, each with what there is to say. A fork may have none of them."""
-        if self._known is None or self._known[0] is not trace:
+        if trace not in self._known:
             with suppress(UsageError):
                 self.check(trace)
-            if self._known is None or self._known[0] is not trace:
-                self._known = trace, {}
-        return self._known[1]
+        return self._known.setdefault(trace, {})
 
 
 def line_of(place: str) -> tuple[str, int] | None:
@@ -80,22 +86,27 @@ def line_of(place: str) -> tuple[str, int] | None:
 
 
 def stops_at(trace: Trace, place: str) -> list[int]:
-    """Return the stops at a line, or at the events of a key, an activity or a kind (``event:TimerFired``).
+    """Return the stops at a line, at the start of a function, or at the events of a key, an activity or a kind (``event:TimerFired``).
 
     A line or a kind may have none. Raises `UsageError` for a name that the history does not have.
     """
     if line := line_of(place):
         file = line[0] or trace.code.file
-        same = {each for each in {stop.file for stop in trace.stops} if _is_file(each, file)}
+        same = {each for each in {stop.file for stop in trace.stops} if is_file(each, file)}
         stops = enumerate(trace.stops)
         return [
             at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in same
         ]
     pairs = zip(trace.event_stops, trace.events, strict=False)
     found = [at for at, event in pairs if place in _names(trace, event)]
-    if not found and place not in EVENT_KINDS:
+    called: dict[Frame, int] = {}
+    for at, stop in enumerate(trace.stops if not found else ()):
+        if stop.frame.name == f"{place}()":
+            called.setdefault(stop.frame, at)
+    found = found or [*called.values()]
+    if not found and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
         raise UsageError(
-            f"no event of this history is called `{place}`{near(place, places(trace))}"
+            f"no event of this history is called `{place}`{near(place, [*places(trace), *trace.code.callables()])}"
         )
     return found
 
@@ -105,9 +116,11 @@ def places(trace: Trace) -> list[str]:
     return [*dict.fromkeys(name for event in trace.events for name in _names(trace, event) if name)]
 
 
-def near(word: str, known: Iterable[str]) -> str:
+def near(word: str, known: Iterable[str], alike: float = 0.6) -> str:
     """Return ``; did you mean ...?``, or nothing if no known word is like it."""
-    return "".join(f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1))
+    return "".join(
+        f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1, alike)
+    )
 
 
 def _names(trace: Trace, event: Event) -> tuple[str, ...]:
@@ -116,7 +129,8 @@ def _names(trace: Trace, event: Event) -> tuple[str, ...]:
     return key, path, trace.name_of(path), f"event:{type(event).__name__}"
 
 
-def _is_file(file: str, named: str) -> bool:
+def is_file(file: str, named: str) -> bool:
+    """Return whether the user means a file by a name."""
     return f"/{file}".endswith(f"/{named}") or Path(file).resolve() == Path(named).resolve()
 
 

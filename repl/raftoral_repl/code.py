@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from raftoral.lang.inspecting import Typed
     from raftoral.registry.definition import Definition
     from raftoral.replay.advancing import Begin
-    from raftoral.replay.waits import Wait
+    from raftoral.replay.history import Event, RunStarted
+    from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait, Wait
     from raftoral.values import Value
 
 BRIEF: Final = 80
@@ -25,7 +26,7 @@ BRIEF: Final = 80
 
 @dataclass(slots=True, eq=False)
 class Frame:
-    """The workflow, one of its branches, or a call of a Python function. ``last`` is its newest stop so far."""
+    """The workflow, one of its branches, or a call of a function. ``last`` is its newest stop so far."""
 
     name: str
     parent: Frame | None
@@ -49,6 +50,10 @@ class Listener(Protocol):
         """Note that a statement is about to run."""
         ...
 
+    def calls(self, name: str) -> Frame | None:
+        """Return the frame for a call of a pure function; None if it is not to be followed."""
+        ...
+
     def stands_in(self, frame: Frame) -> None:
         """Note that the running branch is back in a frame, because a function has returned."""
         ...
@@ -67,6 +72,10 @@ class Code(ABC):
     definition: Definition
     file: str
     line: int
+    test_id: str
+    """The id of a run in a test. A local run has it too, so that its recorded test sees the same."""
+    names_with: str
+    """What stands between the name of an argument and its value."""
 
     @abstractmethod
     def begin(self, listener: Listener | None = None) -> Begin:
@@ -80,7 +89,65 @@ class Code(ABC):
     def lines(self, file: str) -> Sequence[str]:
         """Return the source of a file; nothing if it cannot be read."""
 
+    @abstractmethod
+    def sibling(self, name: str, version: int) -> Code | None:
+        """Return another workflow of the same file or application; version 0 is its newest."""
+
+    # -------------------------------------------------------------- what a run is given
+    @abstractmethod
+    def inputs(self) -> dict[str, str]:
+        """Return the names and types of the workflow's parameters."""
+
+    @abstractmethod
+    def arguments(self, text: str) -> object:
+        """Return the input that the arguments of a call give, for `stored_input`."""
+
+    @abstractmethod
+    def stored_input(self, given: object) -> Value:
+        """Return an input as a node stores it, after the same checks."""
+
+    @abstractmethod
+    def checked_start(self, started: RunStarted) -> Value:
+        """Return the stored input of a run of other code, if this code takes it."""
+
+    @abstractmethod
+    def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+        """Return names and types of what a signal or update carries; a single value has no name."""
+
+    @abstractmethod
+    def result_text(self, wait: Wait) -> str:
+        """Return the name of the type that a step waits for."""
+
+    @abstractmethod
+    def mock(self, name: str, text: str, scope: Any) -> object:
+        """Return the value of an expression as the result of each call of an activity or workflow."""
+
+    @abstractmethod
+    def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+        """Return the outcome of a step that `mock`, or an error, stands in for."""
+
+    def accepts(self, wait: Wait, event: Event) -> bool:
+        """Return whether a recorded result or payload has the type that this code declares."""
+        return True
+
+    def call_text(self, name: str, fields: dict[str, str]) -> str:
+        """Return a call with types in the places of its arguments."""
+        inner = (f"{key}{self.names_with * bool(key)}{kind}" for key, kind in fields.items())
+        return f"{name}({', '.join(inner)})"
+
     # -------------------------------------------------------------- expressions
+    @abstractmethod
+    def outside(self) -> Any:
+        """Return a scope without variables, for when there is no run."""
+
+    @abstractmethod
+    def callables(self) -> list[str]:
+        """Return the functions, activities and workflows that a breakpoint can name before a run calls them."""
+
+    @abstractmethod
+    def mockable(self) -> list[str]:
+        """Return the activities and workflows that it may call."""
+
     @abstractmethod
     def variables(self, scope: Any) -> dict[str, Typed]:
         """Return the variables that are in sight; a checkpoint has its value."""
@@ -94,8 +161,8 @@ class Code(ABC):
         """Return the value of an expression as the stored answer to a step, which it must fit."""
 
     @abstractmethod
-    def payload(self, signal: str, arguments: str, scope: Any) -> Value:
-        """Return the stored payload of ``signal(arguments)``."""
+    def payload(self, name: str, arguments: str, scope: Any, noun: str = "signal") -> Value:
+        """Return the stored payload of the signal or update ``name(arguments)``."""
 
     @abstractmethod
     def names(self) -> list[str]:

@@ -18,12 +18,13 @@ from raftoral.lang.inspecting import Inspector
 from raftoral.lang.render import render_all
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_app, load_workflows
-from raftoral.registry.files import beside, read_file
+from raftoral.registry.files import beside
 from raftoral.runtime.base.sealing import readable
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
-from raftoral_repl.python import PythonCode
-from raftoral_repl.rwf import RwfCode
+from raftoral_repl.breakpoints import near
+from raftoral_repl.python import Project
+from raftoral_repl.rwf import RwfCode, source_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,14 +33,16 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.views import HistoryView, RunView
+    from raftoral.testing.trials import Verdict
     from raftoral_repl.code import Code
+    from raftoral_repl.drafts import Draft
 
 DEMO = str(asset("workflows") / "checkout.rwf")
 """The first test of this file is the run that `--demo` opens."""
 
 
 class Cluster:
-    """The only way from the debugger to a cluster. It can read, and nothing else."""
+    """Reads from a cluster. The one command that writes, `deploy`, has a process of its own."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -66,6 +69,12 @@ class Cluster:
         """Return a deployed version."""
         return self._client.definition(name, version)
 
+    def newest_version(self, name: str) -> int:
+        """Return the highest deployed version of a workflow; 0 if there is none."""
+        return max(
+            (one.version for one in self._client.definitions() if one.name == name), default=0
+        )
+
     def close(self) -> None:
         """Close the connections."""
         if "_client" in vars(self):
@@ -78,6 +87,8 @@ class Sources:
 
     cluster: Cluster
     app: str | None = None
+    draft: Draft | None = None
+    """The file that is reloaded when it is saved."""
 
     def history(self, target: str, generation: int | None = None) -> HistoryView:
         """Return an export, the run of the first failing test of a `.rwf` file (else its first), or a cluster's run."""
@@ -85,11 +96,15 @@ class Sources:
             return self.cluster.history(target, generation)
         if generation is not None:
             raise UsageError(f"--generation belongs to a run on a node, not to {target}")
-        return _tested(target) if target.endswith(".rwf") else load(target)
+        return run_of_test(target) if target.endswith(".rwf") else load(target)
 
     def code(self, view: HistoryView, on: str | None = None) -> Code:
         """Return the code for a history: its own, or what ``on`` names (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``)."""
         name, version = view.name, view.version
+        draft = self._drafted(on or (self.app if view.kind != "rwf" else None))
+        for code in draft.codes if draft and not draft.is_saved else ():
+            if (code.definition.name, code.definition.version) == (name, version):
+                return code
         if on is not None and on.endswith(".rwf"):
             return RwfCode(Inspector(source_of(on), beside(Path(on)), name, version))
         if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
@@ -114,9 +129,15 @@ class Sources:
     def _own(self) -> list[Workflow[Any, Any]]:
         return _workflows(self.app or "")
 
+    def _drafted(self, on: str | None) -> Draft | None:
+        draft = self.draft
+        return draft if draft and not draft.problem and draft.spec == on else None
+
     def activity(self, name: str) -> Callable[..., Any]:
         """Return the function of an activity of the application."""
         with suppress(KeyError):
+            if self.draft and self.draft.registry:
+                return self.draft.registry.activities[name].function
             if self.app is not None:
                 return load_app(self.app).activities[name].function
         raise UsageError(
@@ -126,27 +147,30 @@ class Sources:
 
 def is_file(target: str) -> bool:
     """Return whether a target names a file, and not a run."""
-    return target.endswith((".rhx", ".rwf")) or (len(target) < 250 and Path(target).is_file())
+    return target.endswith((".rhx", ".rwf", ".py")) or (
+        len(target) < 250 and Path(target).is_file()
+    )
 
 
-def source_of(path: str) -> Source:
-    """Return the text of a `.rwf` file; `UsageError` if it cannot be read."""
-    try:
-        return Source.from_bytes(path, read_file(Path(path)))
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from None
-
-
-def _tested(path: str) -> HistoryView:
+def verdicts(path: str) -> list[Verdict]:
+    """Run the tests of a `.rwf` file."""
     compiled = compile_source(source_of(path), beside(Path(path)))
     if compiled.has_errors:
         raise UsageError(
             f"{path} does not compile\n{render_all(compiled.diagnostics, compiled.source).rstrip()}"
         )
-    verdicts = sorted(
-        (run_trial(trial, compiled) for trial in compiled.trials), key=lambda one: one.passed
-    )
-    for verdict in verdicts:
+    return [run_trial(trial, compiled) for trial in compiled.trials]
+
+
+def run_of_test(path: str, title: str | None = None) -> HistoryView:
+    """Return the run of a test: by its title, else of the first that fails, else of the first."""
+    found = verdicts(path)
+    titles = [one.trial.title for one in found]
+    if title is not None and title not in titles:
+        raise UsageError(
+            f"{path} has no test `{title}`{near(title, titles) or '; `tests` lists them'}"
+        )
+    for verdict in sorted(found, key=lambda one: (one.trial.title != title, one.passed)):
         if verdict.exported is not None:
             return verdict.exported
     raise UsageError(
@@ -169,4 +193,5 @@ def _python(workflows: list[Workflow[Any, Any]], name: str, version: int, *, exa
         raise UnknownDefinition(
             f"the application has no workflow {name} version {version}; it has {known}"
         )
-    return PythonCode(max(found, key=lambda each: (each.version == version, each.version)))
+    chosen = max(found, key=lambda each: (each.version == version, each.version))
+    return Project(workflows, chosen.function.__globals__).code(chosen)

@@ -14,17 +14,20 @@ from enum import Enum
 from functools import lru_cache
 from inspect import CO_GENERATOR
 from pathlib import Path
+from types import FunctionType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.convert import fits, to_plain
+from raftoral.convert import EXACT_VALUES, fits, flow_result, shape, to_plain
+from raftoral.convert.hints import hints_of, type_text
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.inspecting import Typed
 from raftoral.registry.apps import INSTALLED
 from raftoral.registry.definition import python_definition
-from raftoral.replay.effects import Activity, Cell
+from raftoral.registry.python import check_started, python_input
+from raftoral.replay.effects import Activity, Cell, Workflow, workflow
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import text_of
-from raftoral.replay.waits import ComputeWait, SignalWait
+from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait, SignalWait
 from raftoral.testing.histories import begin_of
 from raftoral.values import Money
 from raftoral_repl.code import Code, Frame
@@ -34,8 +37,9 @@ if TYPE_CHECKING:
     from types import CodeType, FrameType
 
     from raftoral.replay.advancing import Begin
-    from raftoral.replay.effects import Workflow
-    from raftoral.replay.waits import Wait
+    from raftoral.replay.effects import Flow
+    from raftoral.replay.history import RunStarted
+    from raftoral.replay.waits import UpdateWait, Wait
     from raftoral.values import Value
     from raftoral_repl.code import Listener
 
@@ -46,17 +50,47 @@ DEPTH_MAX: Final = 12
 HEAD: Final = 30
 
 
+class Project:
+    """Workflows that were imported together, the names of their module, and their files as they were then."""
+
+    def __init__(self, workflows: list[Workflow[Any, Any]], names: dict[str, Any]) -> None:
+        self.names = names
+        self.workflows = [*workflows, *(one for one in names.values() if isinstance(one, Workflow))]
+        self._codes: dict[int, PythonCode] = {}
+        self._lines: dict[str, list[str]] = {}
+
+    def code(self, one: Workflow[Any, Any]) -> PythonCode:
+        """Return the code of one of its workflows."""
+        if id(one) not in self._codes:
+            self._codes[id(one)] = PythonCode(one, self)
+        return self._codes[id(one)]
+
+    def lines(self, file: str) -> Sequence[str]:
+        """Return the source of a file as it was when it was first asked for."""
+        if file not in self._lines:
+            linecache.checkcache(file)
+            self._lines[file] = [line.rstrip("\n") for line in linecache.getlines(file)]
+        return self._lines[file]
+
+
 class PythonCode(Code):
     """A generator function, and the functions of the user's project that it calls; see `Code` for the methods."""
 
-    def __init__(self, workflow: Workflow[Any, Any]) -> None:
+    test_id, names_with = "run", "="
+
+    def __init__(self, workflow: Workflow[Any, Any], project: Project | None = None) -> None:
         self.workflow = workflow
         self.definition = python_definition(workflow)
         code = workflow.function.__code__
         self.file, self.line = code.co_filename, code.co_firstlineno
         self._package = workflow.function.__module__.partition(".")[0]
         self._starts: dict[str, dict[int, int] | None] = {}
-        self._lines: dict[str, list[str]] = {}
+        self._project = project or Project([workflow], workflow.function.__globals__)
+
+    @classmethod
+    def without_workflow(cls, project: Project) -> PythonCode:
+        """Return code that only evaluates expressions."""
+        return cls(workflow("no.workflow", version=1)(_nothing), project)
 
     def begin(self, listener: Listener | None = None) -> Begin:
         return begin_of(self.workflow)
@@ -85,12 +119,86 @@ class PythonCode(Code):
         return self._starts[file]
 
     def lines(self, file: str) -> Sequence[str]:
-        if file not in self._lines:
-            linecache.checkcache(file)
-            self._lines[file] = [line.rstrip("\n") for line in linecache.getlines(file)]
-        return self._lines[file]
+        return self._project.lines(file)
+
+    def sibling(self, name: str, version: int) -> Code | None:
+        own = (
+            one for one in self.workflow.function.__globals__.values() if isinstance(one, Workflow)
+        )
+        found = [
+            one
+            for one in (*self._project.workflows, *own)
+            if one.name == name and version in (0, one.version)
+        ]
+        return self._project.code(max(found, key=lambda one: one.version)) if found else None
+
+    # -------------------------------------------------------------- what a run is given
+    def inputs(self) -> dict[str, str]:
+        kinds = hints_of(self.workflow.function)
+        return {name: shape(kinds.get(name, Any)) for name in self.workflow.signature.parameters}
+
+    def arguments(self, text: str) -> object:
+        args, named = self.evaluate(f"(lambda *a, **k: (a, k))({text})", self.outside()).value
+        try:
+            return dict(self.workflow.signature.bind(*args, **named).arguments)
+        except TypeError as error:
+            takes = self.call_text(self.workflow.name, self.inputs())
+            raise UsageError(f"{error}; write {takes}") from None
+
+    def stored_input(self, given: object) -> Value:
+        return python_input(self.workflow, given)
+
+    def checked_start(self, started: RunStarted) -> Value:
+        check_started(self.workflow, started)
+        return started.input
+
+    def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+        kind = wait.effect.kind
+        has_fields = "(" in shape(kind) and not issubclass(kind, Enum)
+        if has_fields:
+            return {name: type_text(hint) for name, hint in hints_of(kind).items()}
+        return {} if kind is Any else {"": shape(kind)}
+
+    def result_text(self, wait: Wait) -> str:
+        kind: Any = Any
+        if isinstance(wait, ComputeWait) and wait.effect.call.function is not None:
+            kind = hints_of(wait.effect.call.function).get("return", Any)
+        elif isinstance(wait, ChildWait) and wait.effect.target is not None:
+            kind = flow_result(wait.effect.target)
+        elif isinstance(wait, CallbackWait):
+            kind = wait.kind
+        return "VALUE" if kind is Any else shape(kind)
+
+    def mock(self, name: str, text: str, scope: Any) -> object:
+        return self.evaluate(text, scope).value
+
+    def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+        if isinstance(mock, BaseException):
+            return mock
+        if isinstance(wait, ComputeWait):
+            return pack_result(wait.effect, mock, wait.rules)
+        return EXACT_VALUES.data(mock)
 
     # -------------------------------------------------------------- expressions
+    def outside(self) -> Any:
+        return SimpleNamespace(f_globals=self._project.names, f_locals={})
+
+    def callables(self) -> list[str]:
+        functions = (
+            name
+            for name, one in self._names().items()
+            if isinstance(one, FunctionType) and not one.__code__.co_filename.startswith(_NOT_OWN)
+        )
+        return [*functions, *self.mockable()]
+
+    def mockable(self) -> list[str]:
+        known = (one.name for one in self._names().values() if isinstance(one, Activity | Workflow))
+        by_name = (c for c in self.workflow.function.__code__.co_consts if isinstance(c, str))
+        return [*known, *(name for name in by_name if "." in name and " " not in name)]
+
+    def _names(self) -> dict[str, Any]:
+        return {**self._project.names, **self.workflow.function.__globals__}
+
     def variables(self, scope: FrameType) -> dict[str, Typed]:
         return {name: Typed(_content(value)) for name, value in scope.f_locals.items()}
 
@@ -112,19 +220,19 @@ class PythonCode(Code):
     def answer(self, text: str, scope: FrameType, wait: Wait) -> Value:
         value = self.evaluate(text, scope).value
         if isinstance(wait, ComputeWait):
-            return pack_result(wait.effect, value)
+            return pack_result(wait.effect, value, wait.rules)
         plain = cast("Value", to_plain(value))
         if isinstance(wait, SignalWait) and (misfit := fits(wait.effect.kind, plain)):
             raise UsageError(misfit)
         return plain
 
-    def payload(self, signal: str, arguments: str, scope: FrameType) -> Value:
+    def payload(self, name: str, arguments: str, scope: FrameType, noun: str = "signal") -> Value:
         text = f"(lambda one=None, /, **named: named or one)({arguments})"
         return cast("Value", to_plain(self.evaluate(text, scope).value))
 
     def names(self) -> list[str]:
         found = ["len", "sum", "min", "max", "sorted", "any", "all"]
-        for name, value in self.workflow.function.__globals__.items():
+        for name, value in self._names().items():
             is_enum = isinstance(value, type) and issubclass(value, Enum)
             found += [f"{name}.{case}" for case in value.__members__] if is_enum else [name]
         return sorted(name for name in found if name[0].isalpha())
@@ -141,6 +249,10 @@ class PythonCode(Code):
 
     def may_change(self, value: object) -> bool:
         return type(value) not in _FIXED
+
+
+def _nothing() -> Flow[None]:
+    yield from ()
 
 
 class _Call:

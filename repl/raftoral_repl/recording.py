@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from itertools import groupby
+from itertools import groupby, product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.compile import Source, compile_source
@@ -21,18 +21,26 @@ from raftoral.lang.format import format_source
 from raftoral.lang.inspecting import Inspector, Typed
 from raftoral.registry.files import beside
 from raftoral.replay import history as h
+from raftoral.replay.effects import Workflow
 from raftoral.replay.failures import as_error
 from raftoral.replay.waits import ChildWait, ComputeWait
-from raftoral.testing import InTurn, Request, Signal, Takes, run, run_trial
+from raftoral.testing import InTurn, Request, Signal, Takes, run_trial
+from raftoral.testing.coverage import Coverage
+from raftoral.testing.running import plan_of
+from raftoral.testing.world import BEGINNING
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.opening import source_of
+from raftoral_repl.history import BY_USER, steps_of
 from raftoral_repl.python import PythonCode
-from raftoral_repl.rwf import RwfCode
+from raftoral_repl.rwf import RwfCode, source_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftoral_repl.forks import History
+    from raftoral.ids import RunId
+    from raftoral.replay.waits import Wait
+    from raftoral.testing.running import Options
+    from raftoral.testing.world import World
+    from raftoral_repl.history import History
 
 ROUNDS_MAX: Final = 8
 NEVER_MS: Final = 365 * 86_400_000
@@ -40,57 +48,162 @@ NEVER_MS: Final = 365 * 86_400_000
 
 
 class Call(NamedTuple):
-    """The ``turn``-th attempt of a step: its value or error, and the milliseconds until then."""
+    """The ``turn``-th attempt of a step: its value or error, and the milliseconds until then.
 
-    path: str
+    ``step`` is the run's id below the top one, its generation and the path.
+    """
+
+    step: tuple[str, int, str]
     turn: int
     outcome: Any
     took: int = 0
 
 
+class Asked(NamedTuple):
+    """A step of the tree that a test has to mock."""
+
+    run: History
+    wait: ComputeWait | ChildWait
+
+    @property
+    def name(self) -> str:
+        """Its activity or workflow."""
+        return self.run.trace.name_of(self.wait.path)
+
+
+class Happening(NamedTuple):
+    """An event that came from outside, ``after`` milliseconds of the top run. ``child``: not to that one."""
+
+    after: int
+    event: h.Event
+    run: History
+    child: bool
+
+
 Mocks: TypeAlias = "dict[str, list[Call]]"
-Attempted: TypeAlias = "tuple[str, Sequence[h.Event]]"
-"""The text of a test, or nothing if it fails; and the events of its run."""
+Settled: TypeAlias = "Sequence[tuple[str, h.Event]]"
+"""The events of a tree of runs, each with the id of its run."""
 
 
 def test_of(history: History, title: str, file: Path | None) -> str:
     """Return the text to add to ``file`` for a test that passes; `UsageError` if mocks cannot repeat the history."""
-    trace, code = history.trace, history.trace.code
-    if trace.problem or not isinstance(trace.events[-1], h.RunEnded):
+    code, tree = history.trace.code, _Tree(history)
+    if history.trace.problem or not isinstance(history.newest.trace.events[-1], h.RunEnded):
         raise UsageError(
             "a test needs a run that has ended; go on with `answer`, `signal` or `advance`, or `export` it"
         )
     assert isinstance(code, RwfCode | PythonCode)
-    writer = (
-        _Block(history, code, file) if isinstance(code, RwfCode) else _Function(history, code, file)
-    )
-    for timed in (False, True):
-        calls = _timed(history) if timed else [*_calls(trace.events)]
+    writer = _Block(tree, code, file) if isinstance(code, RwfCode) else _Function(tree, code, file)
+    wanted = _ends(tree.settled, tree)
+    for (timed, by_arguments), spread in product(
+        ((False, False), (True, False), (True, True)), (False, True)
+    ):
+        calls, happenings = (
+            tree.timed() if timed else tree.calls(tree.settled),
+            tree.happenings(spread=spread),
+        )
         for _ in range(ROUNDS_MAX):
-            mocks: Mocks = {
-                trace.name_of(path): [] for path in trace.asked
-            }  # As the code asks for them.
+            mocks: Mocks = {each.name: [] for each in tree.asked.values()}  # In the code's order.
             for call in calls:
-                mocks[trace.name_of(call.path)].append(call)
-            text, events = writer.attempt(title, {name: its for name, its in mocks.items() if its})
-            if text and _ends(events) == _ends(trace.events):
+                mocks[tree.asked[call.step].name].append(call)
+            mocks = {name: its for name, its in mocks.items() if its}
+            text, settled = writer.attempt(title, mocks, happenings, by_arguments=by_arguments)
+            if text and _ends(settled, tree) == wanted:
                 return text
-            order = {call[:2]: at for at, call in enumerate(_calls(events))}
+            order = {call[:2]: at for at, call in enumerate(tree.calls(settled))}
             before, calls = calls, sorted(calls, key=lambda call: order.get(call[:2], len(order)))
             if calls == before:
                 break
     raise UsageError(
-        "mocks cannot repeat this run: it depends on its id, the clock, chance, a Python child, or the timing of single "
+        writer.other_code()
+        or "mocks cannot repeat this run: it depends on its id, the clock, random numbers, or the timing of single "
         "calls. Keep it with `export FILE.rhx`; `raftoral replay` and `raftoral.testing.replay` test that"
     )
 
 
-def _calls(events: Sequence[h.Event]) -> Iterator[Call]:
-    turns: Counter[str] = Counter()
-    for event in events:
-        if isinstance(event, h.AttemptFailed | h.ActivityEnded | h.ChildEnded):
-            turns[event.path] += 1
-            yield Call(event.path, turns[event.path], _outcome(event))
+def untested(file: str) -> list[str]:
+    """Return the branches of a `.rwf` file that none of its tests takes."""
+    compiled = compile_source(source_of(file), beside(Path(file)))
+    coverage = Coverage(compiled)
+    for trial in compiled.trials:
+        run_trial(trial, compiled, coverage=coverage)
+    return [
+        f"`{word}` in line {line}" for each in coverage.covered() for line, word in each.skipped
+    ]
+
+
+class _Tree:
+    """A run and those below it, as one list of events."""
+
+    def __init__(self, top: History) -> None:
+        self.top = top
+        self.asked: dict[tuple[str, int, str], Asked] = {}
+        self.runs: list[History] = []
+        found = []
+        for route, each in top.tree():
+            self.runs.append(each)
+            for path, (_, wait) in each.trace.asked.items():
+                if isinstance(wait, ComputeWait | ChildWait) and path not in each.children:
+                    self.asked[self._step(each, path)] = Asked(each, wait)
+            turns = [*each.turns] or [0] * len(each.times)
+            turns[0] = (
+                turns[1] - 1 if route and each.turns[1:] else 0
+            )  # Just before its second event.
+            for time, turn, event in zip(each.times, turns, each.trace.events, strict=True):
+                happening = Happening(time - top.times[0], event, each, bool(steps_of(route)))
+                found.append((turn, happening))
+        self._in_order = [each for _, each in sorted(found, key=lambda one: (one[1].after, one[0]))]
+        self.settled = [(each.run.trace.run_id, each.event) for each in self._in_order]
+
+    def _step(self, run: History, path: str) -> tuple[str, int, str]:
+        below = run.trace.run_id.removeprefix(self.top.trace.run_id)
+        return below, run.started.generation, path
+
+    def calls(self, settled: Settled) -> list[Call]:
+        """Return the attempts of the steps that are mocked, in this tree or in a test's."""
+        turns: Counter[tuple[str, int, str]] = Counter()
+        generations, found = dict[str, int](), []
+        for run_id, event in settled:
+            if isinstance(event, h.RunStarted):
+                first = self.top.started.generation * (run_id == settled[0][0])
+                generations[run_id] = generations.get(run_id, first - 1) + 1
+            elif isinstance(event, h.AttemptFailed | h.ActivityEnded | h.ChildEnded):
+                step = run_id.removeprefix(settled[0][0]), generations.get(run_id, 0), event.path
+                turns[step] += 1
+                found += [Call(step, turns[step], _outcome(event))] * (step in self.asked)
+        return found
+
+    def timed(self) -> list[Call]:
+        """Return the calls in the order in which they began, each with its duration."""
+        spans = {run: run.spans() for run in self.runs}
+        calls = self.calls(self.settled)
+        counts, stopped = Counter(call.step for call in calls), WorkflowFailed("Cancelled")
+        calls += [Call(step, 1, stopped) for step in self.asked if not counts[step]]
+        timed = []
+        for call in calls:
+            began, ended = spans[self.asked[call.step].run][call.step[2]]
+            was_stopped = getattr(call.outcome, "name", "") == stopped.name
+            took = NEVER_MS if was_stopped else (ended - began) * (counts[call.step] == 1)
+            timed.append(call._replace(took=took))
+        order = {step: at for at, step in enumerate(self.asked)}
+        return sorted(timed, key=lambda call: order[call.step])
+
+    def happenings(self, *, spread: bool) -> list[Happening]:
+        """Return what came from outside. ``spread`` puts each a millisecond behind all that came before it."""
+        found: list[Happening] = []
+        for each in self._in_order:
+            event = each.event
+            is_timeout = isinstance(event, h.CallbackEnded) and getattr(
+                _outcome(event), "name", ""
+            ) in ("Timeout", "HeartbeatTimeout")
+            is_cancel = isinstance(event, h.CancelRequested) and (
+                not each.child or event.reason == BY_USER
+            )
+            is_mail = isinstance(event, h.SignalReceived | h.UpdateAnswered | h.CallbackEnded)
+            if is_cancel or (is_mail and not is_timeout):
+                after = max(each.after, found[-1].after if found else 0) + 1
+                found.append(each._replace(after=after) if spread else each)
+        return found
 
 
 def _outcome(event: Any) -> Any:
@@ -99,36 +212,13 @@ def _outcome(event: Any) -> Any:
     return event.value if event.ok else as_error(event.value)
 
 
-def _timed(history: History) -> list[Call]:
-    """Return the calls in the order in which they began, each with its duration."""
-    spans, asked = history.spans(), history.trace.asked
-    calls = [*_calls(history.trace.events)]
-    counts = Counter(call.path for call in calls)
-    stopped = WorkflowFailed("Cancelled")
-    calls += [
-        Call(p, 1, stopped)
-        for p, (_, w) in asked.items()
-        if isinstance(w, ChildWait) and not counts[p]
-    ]
-    timed = []
-    for call in calls:
-        began, ended = spans[call.path]
-        was_stopped = getattr(call.outcome, "name", "") == stopped.name
-        timed.append(
-            call._replace(
-                took=NEVER_MS if was_stopped else (ended - began) * (counts[call.path] == 1)
-            )
-        )
-    order = {path: at for at, path in enumerate(asked)}
-    return sorted(timed, key=lambda call: order[call.path])
-
-
-def _ends(events: Sequence[h.Event]) -> object:
-    """Return how each step and the run have ended; of a failure, only that it is one."""
+def _ends(settled: Settled, tree: _Tree) -> object:
+    """Return how each mocked step and the top run have ended; of a failure, only that it is one."""
     ends = {
-        c.path: [] if isinstance(c.outcome, WorkflowFailed) else [c.outcome] for c in _calls(events)
+        c.step: [] if isinstance(c.outcome, WorkflowFailed) else [c.outcome]
+        for c in tree.calls(settled)
     }
-    last = events[-1]
+    last = next((event for run_id, event in reversed(settled) if run_id == settled[0][0]), None)
     return ends, isinstance(last, h.RunEnded) and (
         last.status,
         last.status == "completed" and last.value,
@@ -142,26 +232,45 @@ def _span(millis: int) -> str:
 class _Block:
     """Writes and runs the `test` block."""
 
-    def __init__(self, history: History, code: RwfCode, file: Path | None) -> None:
-        self._history, self._recorded, self._code = history, code, code
+    def __init__(self, tree: _Tree, code: RwfCode, file: Path | None) -> None:
+        self._tree, self._recorded, self._code = tree, code, code
         if file is not None:
             name, version = code.definition.name, code.definition.version
             self._code = RwfCode(Inspector(source_of(str(file)), beside(file), name, version))
         self._inspector = self._code.inspector
 
-    def attempt(self, title: str, mocks: Mocks) -> Attempted:
+    def other_code(self) -> str:
+        """Return how the file differs from the code of the run; empty if it does not."""
+        ran, has = self._recorded.definition, self._code.definition
+        if ran.meaning_hash == has.meaning_hash:
+            return ""
+        other = f"version {has.version}" if has.version != ran.version else "other code for it"
+        return (
+            f"this is a run of {ran}, but {self._code.file} has {other}, which goes another way. "
+            f"`replay {self._code.file}` shows where; leave the file out to print a test for version {ran.version}"
+        )
+
+    def attempt(
+        self, title: str, mocks: Mocks, happenings: list[Happening], *, by_arguments: bool
+    ) -> tuple[str, Settled]:
+        """Return the text of the test, or nothing if it fails; and the events of its runs."""
         unit, source = self._inspector.unit, self._inspector.source
         head = f"test {self._text(Typed(title))} for {unit.name} version {unit.version} {{"
-        text = "\n".join([head, *self._given(mocks), *self._happenings(), *self._expected(), "}"])
+        mocked = self._mocks(mocks, by_arguments=by_arguments)
+        lines = [self._given(), *mocked, *map(self._happening, happenings), *self._expected()]
+        text = "\n".join([head, *lines, "}"])
         text = "\n" + (format_source(Source("", text), Diagnostics()) or text)
         compiled = compile_source(
             Source(source.path, source.text + text), self._inspector.imported.get
         )
         for one in compiled.diagnostics:
             if one.severity == "error":
-                raise UsageError(f"the test would not compile in {source.path}: {one.message}")
+                raise UsageError(
+                    self.other_code()
+                    or f"the test would not compile in {source.path}: {one.message}"
+                )
         verdict = run_trial(compiled.trials[-1], compiled)
-        return text * verdict.passed, verdict.events
+        return text * verdict.passed, verdict.settled
 
     def _text(self, value: Typed) -> str:
         return "".join(self._inspector.literal(value))
@@ -173,55 +282,86 @@ class _Block:
         )
         return error if is_known else WorkflowFailed("Failed", str(error))
 
-    def _answer(self, path: str, outcome: Any) -> str:
+    def _answer(self, run: History, wait: Wait, outcome: Any) -> str:
         if isinstance(outcome, WorkflowFailed):
             return f"fails {self._text(Typed(self._error(outcome)))}"
-        return f"returns {self._text(Typed(outcome, self._recorded.result_type(self._history.trace.asked[path][1])))}"
+        return f"returns {_literal(run, Typed(outcome, _code_of(run).result_type(wait)))}"
 
-    def _given(self, mocks: Mocks) -> Iterator[str]:
-        started: Any = self._history.trace.events[0]
-        inputs = [
-            (n, f.type) for n, f in self._inspector.workflow.inputs.items() if n in started.input
-        ]
-        yield f"given ({', '.join(f'{n}: {self._text(Typed(started.input[n], kind))}' for n, kind in inputs)})"
+    def _given(self) -> str:
+        given: Any = self._tree.top.started.input
+        inputs = [(n, f.type) for n, f in self._inspector.workflow.inputs.items() if n in given]
+        return f"given ({', '.join(f'{n}: {self._text(Typed(given[n], kind))}' for n, kind in inputs)})"
+
+    def _mocks(self, mocks: Mocks, *, by_arguments: bool) -> Iterator[str]:
+        asked, heads = self._tree.asked, dict[str, list[Call]]()
         for plain, calls in mocks.items():
-            is_activity = isinstance(self._history.trace.asked[calls[0].path][1], ComputeWait)
+            is_activity = isinstance(asked[calls[0].step].wait, ComputeWait)
             name = self._inspector.named("activities" if is_activity else "children", plain)
+            for call in calls:
+                heads.setdefault(
+                    name + (_arguments(asked[call.step]) if by_arguments else ""), []
+                ).append(call)
+        for head, calls in heads.items():
             answers = [
                 (text, len([*same]))
-                for text, same in groupby(self._answer(c.path, c.outcome) for c in calls)
+                for text, same in groupby(self._answer(*asked[c.step], c.outcome) for c in calls)
             ]
-            yield from (f"mock {name} {text} times {count}" for text, count in answers[:-1])
-            yield f"mock {name} {answers[-1][0]}"
+            yield from (f"mock {head} {text} times {count}" for text, count in answers[:-1])
+            yield f"mock {head} {answers[-1][0]}"
             if took := min(call.took for call in calls):
-                yield f"mock {name} takes {_span(took)}"
+                yield f"mock {head} takes {_span(took)}"
 
-    def _happenings(self) -> Iterator[str]:
-        trace, times = self._history.trace, self._history.times
-        for event, time in zip(trace.events, times, strict=True):
-            at = f"at {_span(time - times[0])}"
-            if isinstance(event, h.SignalReceived | h.UpdateAnswered):
-                kind: Any = self._recorded.result_type(trace.asked[event.path][1])
-                yield f"{at} {kind.name}{self._text(Typed(event.value, kind))}"
-            elif (
-                isinstance(event, h.CallbackEnded)
-                and getattr(_outcome(event), "name", "") != "Timeout"
-            ):
-                yield f"{at} callback {event.path.rpartition('/')[2]} {self._answer(event.path, _outcome(event))}"
-            elif isinstance(event, h.CancelRequested):
-                yield f"{at} cancel"
+    def _happening(self, one: Happening) -> str:
+        event, at, trace = one.event, f"at {_span(one.after)}", one.run.trace
+        to = f"{trace.code.definition.name}." * one.child
+        if isinstance(event, h.SignalReceived | h.UpdateAnswered):
+            kind: Any = _code_of(one.run).result_type(trace.asked[event.path][1])
+            return f"{at} {kind.name.replace(' ', f' {to}')}{_literal(one.run, Typed(event.value, kind))}"
+        if isinstance(event, h.CallbackEnded):
+            answer = self._answer(one.run, trace.asked[event.path][1], _outcome(event))
+            return f"{at} callback {to}{event.path.rpartition('/')[2]} {answer}"
+        if one.child:
+            raise UsageError("a test cannot cancel a child; keep this run with `export FILE.rhx`")
+        return f"{at} cancel"
 
     def _expected(self) -> Iterator[str]:
-        events, workflow = self._history.trace.events, self._inspector.workflow
+        events, workflow = self._tree.top.newest.trace.events, self._inspector.workflow
         last: Any = events[-1]
         if last.status != "completed":
-            yield f"expect failure {self._inspector.named('errors', self._error(as_error(last.value)).name)}"
+            error = self._error(as_error(last.value))
+            fields = self._text(Typed(WorkflowFailed(error.name, "", error.details)))
+            yield f"expect failure {fields.removesuffix('()')}"
         elif last.value is not None:
             yield f"expect result == {self._text(Typed(last.value, workflow.output))}"
         cells = {each.path: each.value for each in events if isinstance(each, h.CellSet)}
         for name, cell in workflow.cells.items():
             if cells.get(name) is not None and name not in ("result", "failure", "elapsed"):
                 yield f"expect {name} == {self._text(Typed(cells[name], cell.type))}"
+
+
+def _code_of(run: History) -> RwfCode:
+    if not isinstance(run.trace.code, RwfCode):
+        raise UsageError("a `test` block cannot run a child in Python; `export` this run")
+    return run.trace.code
+
+
+def _literal(run: History, value: Typed) -> str:
+    return "".join(_code_of(run).inspector.literal(value))
+
+
+def _arguments(step: Asked) -> str:
+    """Return the arguments of a call as a mock selects by them."""
+    workflow, wait = _code_of(step.run).inspector.workflow, step.wait
+    if isinstance(wait, ComputeWait):
+        params = workflow.activities[step.name].params
+        given = dict(zip(params, wait.effect.call.args, strict=False)) | dict(
+            wait.effect.call.kwargs
+        )
+    else:
+        params, values = workflow.children[step.name, wait.effect.version].params, wait.effect.given
+        given = values if isinstance(values, dict) else dict(zip(params, values, strict=False))
+    pairs = (f"{n}: {_literal(step.run, Typed(v, params[n].type))}" for n, v in given.items())
+    return f"({', '.join(pairs)})" if given else ""
 
 
 class _Function:
@@ -241,13 +381,43 @@ class _Function:
         },
     }
 
-    def __init__(self, history: History, code: PythonCode, file: Path | None) -> None:
-        self._history, self._code, self._file = history, code, file
+    def __init__(self, tree: _Tree, code: PythonCode, file: Path | None) -> None:
+        self._tree, self._code, self._file = tree, code, file
+        codes = (each.trace.code for each in tree.runs)
+        found = {
+            id(c.workflow): c.workflow for c in codes if isinstance(c, PythonCode) and c is not code
+        }
+        self._children = [*found.values()]
 
-    def attempt(self, title: str, mocks: Mocks) -> Attempted:
-        options = {name: value for name, value in self._options(mocks).items() if value}
+    def other_code(self) -> str:
+        """Return why children keep this run from being a test; empty if they do not."""
+        mocked = [
+            each.name for each in self._tree.asked.values() if isinstance(each.wait, ChildWait)
+        ]
+        if mocked:
+            return f"`raftoral.testing.run` cannot mock the child {mocked[0]}; let its code run, or `export` this run"
+        if any(each.child for each in self._tree.happenings(spread=False)):
+            return "`raftoral.testing.run` sends signals only to the top run; use a `World`, or `export` this run"
+        return ""
+
+    def attempt(
+        self, title: str, mocks: Mocks, happenings: list[Happening], *, by_arguments: bool
+    ) -> tuple[str, Settled]:
+        """Return the text of the test, or nothing if it fails; and the events of its runs."""
+        options = {name: value for name, value in self._options(mocks, happenings).items() if value}
+        settled: list[tuple[str, h.Event]] = []
+
+        def listen(world: World, _mocks: object) -> None:
+            usual = world.settled
+
+            def note(run_id: RunId, event: h.Event) -> None:
+                settled.append((run_id, event))
+                usual(run_id, event)
+
+            world.settled = note
+
         try:
-            tested = run(self._code.workflow, **options)
+            tested = plan_of(self._code.workflow, (), cast("Options", options)).run(listen)
         except Exception:
             return "", ()  # Also a bug in the workflow, on a way that the history did not take.
         last: Any = tested.events[-1]
@@ -265,17 +435,18 @@ class _Function:
         name = re.sub(r"[^a-z0-9]+", "_", title.lower()).strip("_")
         return self._whole(
             f"def test_{name}() -> None:", "".join(f"\n    {line}" for line in lines)
-        ), tested.events
+        ), settled
 
-    def _options(self, mocks: Mocks) -> dict[str, Any]:
-        trace, times, spans = self._history.trace, self._history.times, self._history.spans()
-        started: Any = trace.events[0]
+    def _options(self, mocks: Mocks, happenings: list[Happening]) -> dict[str, Any]:
+        top = self._tree.top
+        started = top.started
         options: dict[str, Any] = {
             "input": started.input,
             "mocks": {},
             "signals": [],
             "updates": [],
             "callbacks": {},
+            "children": self._children,
         }
         for name, calls in mocks.items():
             turns = [
@@ -283,39 +454,49 @@ class _Function:
                 for call in calls
             ]
             options["mocks"][name] = InTurn(*turns) if len({*map(_python, turns)}) > 1 else turns[0]
-        for event, time in zip(trace.events, times, strict=True):
-            after = _span(time - times[0])
+        for millis, event, its, _ in happenings:
+            after, trace = _span(millis), its.trace
             if isinstance(event, h.SignalReceived):
                 options["signals"].append(Signal(trace.name_of(event.path), event.value, after))
             elif isinstance(event, h.UpdateAnswered):
                 options["updates"].append(Request(trace.name_of(event.path), event.value, after))
-            elif (
-                isinstance(event, h.CallbackEnded)
-                and getattr(_outcome(event), "name", "") != "Timeout"
-            ):
-                options["callbacks"][event.path] = Takes(
-                    _span(time - spans[event.path][0]), _outcome(event)
-                )
-            elif isinstance(event, h.CancelRequested):
+            elif isinstance(event, h.CallbackEnded):
+                opened = its.spans()[event.path][0] - top.times[0]
+                options["callbacks"][event.path] = Takes(_span(millis - opened), _outcome(event))
+            else:
                 options["cancel_after"] = after
-            elif isinstance(event, h.ValueRecorded | h.TimerStarted):
-                options["clock"] = instant_of(times[0])
+        has_time = any(
+            isinstance(e, h.ValueRecorded | h.TimerStarted) for _, e in self._tree.settled
+        )
+        if has_time and top.times[0] != BEGINNING:
+            options["clock"] = instant_of(top.times[0])
         return options
 
     def _whole(self, head: str, body: str) -> str:
         """Return the function behind the imports that the file lacks."""
-        function, file = self._code.workflow.function, self._file or Path("test.py")
+        file = self._file or Path("test.py")
         known = source_of(str(file)).text if self._file and file.exists() else ""
         if head in known:
             raise UsageError(f"{file} has a test of this name; choose another title")
-        home, name = Path(os.path.relpath(self._code.file, file.parent)), function.__name__
-        own = f"from {function.__module__} import {name}"
-        if "." not in function.__module__ and len(home.parts) > 1:
-            own = f"{name} = load_file(Path(__file__).parent / {str(home)!r}).{name}"
-        imports = [line for sign, line in self.IMPORTS.items() if sign in body + own]
-        imports += [own] * (home != Path(file.name))
+        own = [_import_of(each.function, file) for each in (self._code.workflow, *self._children)]
+        imports = [line for sign, line in self.IMPORTS.items() if sign in body + "".join(own)]
+        imports += dict.fromkeys(filter(None, own))
         missing = "".join(f"{line}\n" for line in imports if line not in known.splitlines())
         return ("\n\n" if known and missing else "") + f"{missing}\n\n{head}{body}\n"
+
+
+def _import_of(function: Any, file: Path) -> str:
+    """Return the line that gives a test file the function of a workflow; empty if it is defined there."""
+    home, name = (
+        Path(os.path.relpath(function.__code__.co_filename, file.parent)),
+        function.__name__,
+    )
+    is_importable = all(part.isidentifier() for part in function.__module__.split("."))
+    if home == Path(file.name):
+        return ""
+    if not is_importable or ("." not in function.__module__ and len(home.parts) > 1):
+        return f"{name} = load_file(Path(__file__).parent / {str(home)!r}).{name}"
+    return f"from {function.__module__} import {name}"
 
 
 def _python(value: Any) -> str:
@@ -325,6 +506,8 @@ def _python(value: Any) -> str:
             return _called(
                 "WorkflowFailed", value.name, value.message, *filter(None, [dict(value.details)])
             )
+        case [Workflow(), *_]:
+            return f"[{', '.join(each.function.__name__ for each in value)}]"
         case InTurn():
             return _called("InTurn", *value.outcomes)
         case Takes():

@@ -2,32 +2,59 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftoral.errors import Cancelled, UsageError, WorkflowFailed
+from raftoral.convert import EARLIER_VALUES
+from raftoral.errors import Cancelled, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang import boundary, types
 from raftoral.lang.evaluate.notes import Notes
 from raftoral.lang.evaluate.program import Program
 from raftoral.lang.evaluate.run import begin
 from raftoral.lang.imports import bundled
+from raftoral.lang.inspecting import InFunction
+from raftoral.lang.source import Source
 from raftoral.registry.definition import Definition
+from raftoral.registry.files import read_file
+from raftoral.replay.history import ActivityEnded, SignalReceived, UpdateAnswered
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral_repl.code import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
+    from raftoral.lang.check.functions import Compiled
+    from raftoral.lang.definitions import Field
     from raftoral.lang.inspecting import Inspector, Typed
     from raftoral.replay.advancing import Begin
+    from raftoral.replay.history import Event, RunStarted
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
-    from raftoral_repl.code import Listener
+    from raftoral_repl.code import Frame, Listener
+
+_TOKEN = re.compile(r""""(?:\\.|[^"\\])*"|[^"]""", re.DOTALL)
+
+
+def source_of(path: str) -> Source:
+    """Return the text of a file; `UsageError` if it cannot be read."""
+    try:
+        return Source.from_bytes(path, read_file(Path(path)))
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {error.strerror}") from None
 
 
 class RwfCode(Code):
-    """A workflow of a `.rwf` text; see `Code` for the methods."""
+    """A workflow of a `.rwf` text; see `Code` for the methods.
 
-    def __init__(self, inspector: Inspector) -> None:
+    ``family`` keeps the codes of the text's workflows. Without ``functions`` a `fn` is no frame.
+    """
+
+    test_id, names_with = "test", ": "
+
+    def __init__(
+        self, inspector: Inspector, family: list[Code] | None = None, *, functions: bool = True
+    ) -> None:
         self.inspector = inspector
         unit, source = inspector.unit, inspector.source
         whole = bundled(source, inspector.imported)
@@ -35,16 +62,115 @@ class RwfCode(Code):
             unit.name, unit.version, "rwf", unit.meaning_hash(), "", whole, unit.encode()
         )
         self.file, self.line = source.path, source.place(inspector.workflow.node.span.start)[0]
-        self._lines = source.text.removesuffix("\n").split("\n")
+        self.functions = inspector.functions() if functions else []
+        self._family: list[Code] = [self] if family is None else family
+        self._plain: Program | None = None
+        self._lines = {
+            self.file_of(each): each.text.removesuffix("\n").split("\n")
+            for each in (*inspector.imported.values(), source)
+        }
+
+    def file_of(self, source: Source) -> str:
+        """Return the path of the text or of one that it imports."""
+        is_own = source is self.inspector.source
+        return self.file if is_own else str(Path(self.file).parent / source.path)
 
     def begin(self, listener: Listener | None = None) -> Begin:
-        program = Program(
-            self.inspector.unit, None if listener is None else _Reporting(self, listener)
-        )
+        if listener is None:
+            program = self._plain = self._plain or Program(self.inspector.unit)
+        else:
+            program = Program(self.inspector.unit, _Reporting(self, listener))
         return lambda started: begin(program, started.input, started)
 
     def lines(self, file: str) -> Sequence[str]:
-        return self._lines
+        return self._lines.get(file, ())
+
+    def sibling(self, name: str, version: int) -> Code | None:
+        units = [u for u in self.inspector.units if u.name == name and version in (0, u.version)]
+        if not units:
+            return None
+        unit = max(units, key=lambda each: each.version)
+        for code in self._family:
+            if (code.definition.name, code.definition.version) == (name, unit.version):
+                return code
+        self._family.append(RwfCode(self.inspector.of(unit), self._family))
+        return self._family[-1]
+
+    # -------------------------------------------------------------- what a run is given
+    def inputs(self) -> dict[str, str]:
+        return {name: types.show(f.type) for name, f in self.inspector.workflow.inputs.items()}
+
+    def arguments(self, text: str) -> object:
+        return self._given(text, self.inspector.workflow.inputs, self.outside())
+
+    def _given(self, text: str, fields: Mapping[str, Field], scope: Any) -> dict[str, Value]:
+        """Return arguments by name, each evaluated as the type of its field."""
+        given: dict[str, Value] = {}
+        for place, argument in enumerate(_split(text)):
+            named = re.fullmatch(r"(\w+)\s*[:=](?!=)(.*)", argument, re.DOTALL)
+            if not named and place >= len(fields):
+                raise UsageError(f"there are too many arguments; it takes ({', '.join(fields)})")
+            name, value = named.groups() if named else ([*fields][place], argument)
+            if name in given:
+                raise UsageError(f"`{name}` is given twice")
+            kind = fields[name].type if name in fields else None
+            try:
+                given[name] = self.inspector.evaluate(value.strip(), scope, kind).value
+            except UsageError as error:
+                raise UsageError(f"{name}: {error}") from None
+        return given
+
+    def stored_input(self, given: object) -> Value:
+        return dict(boundary.decode_input(self.inspector.unit, EARLIER_VALUES.data(given)))
+
+    def checked_start(self, started: RunStarted) -> Value:
+        return self.stored_input(started.input)
+
+    def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+        shape = self.inspector.workflow.shape(self.result_type(wait))
+        return {name: types.show(f.type) for name, f in shape.fields.items()} if shape else {}
+
+    def result_text(self, wait: Wait) -> str:
+        return types.show(self.result_type(wait))
+
+    def mock(self, name: str, text: str, scope: Any) -> object:
+        workflow = self.inspector.workflow
+        results = {child: each.result for (child, _), each in workflow.children.items()}
+        results |= {activity: each.result for activity, each in workflow.activities.items()}
+        return self.inspector.evaluate(text, scope, results[name]).value
+
+    def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+        if isinstance(wait, ComputeWait) and not isinstance(mock, BaseException):
+            try:
+                return boundary.decode_result(self.inspector.unit, wait.effect.call.activity, mock)
+            except WorkflowFailed as error:  # The declaration has changed since.
+                return error
+        outcome: Value | BaseException = mock
+        return outcome
+
+    def accepts(self, wait: Wait, event: Event) -> bool:
+        unit = self.inspector.unit
+        try:
+            if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
+                if not wait.path.startswith("undo/"):
+                    boundary.decode_result(unit, wait.effect.call.activity, event.value)
+            elif isinstance(event, SignalReceived | UpdateAnswered):
+                noun = "signal" if isinstance(wait, SignalWait) else "update"
+                boundary.decode_mail(unit, noun, getattr(wait, "effect").name, event.value)  # noqa: B009
+        except RaftoralError:
+            return False
+        return True
+
+    # -------------------------------------------------------------- expressions
+    def outside(self) -> Any:
+        return self.inspector.outside()
+
+    def callables(self) -> list[str]:
+        return [*(one.function.name.text for one, _ in self.functions), *self.mockable()]
+
+    def mockable(self) -> list[str]:
+        workflow = self.inspector.workflow
+        return [*workflow.activities, *(name for name, _ in workflow.children)]
 
     def variables(self, scope: Any) -> dict[str, Typed]:
         return self.inspector.variables(scope)
@@ -78,9 +204,10 @@ class RwfCode(Code):
                         return one.type.item
                 raise UsageError(f"`{wait.path}` has no result")
 
-    def payload(self, signal: str, arguments: str, scope: Any) -> Value:
-        given = self.inspector.evaluate(f"{{{arguments}}}", scope, types.MapType(types.JSON)).value
-        return boundary.decode_mail(self.inspector.unit, "signal", signal, given)
+    def payload(self, name: str, arguments: str, scope: Any, noun: str = "signal") -> Value:
+        shape = self.inspector.workflow.shapes.get(f"{noun} {name}")
+        given = self._given(arguments, shape.fields, scope) if shape else {}
+        return boundary.decode_mail(self.inspector.unit, noun, name, given)
 
     def names(self) -> list[str]:
         return self.inspector.names()
@@ -95,7 +222,21 @@ class RwfCode(Code):
         return types.show(whole.type)
 
 
+def _split(arguments: str) -> Iterator[str]:
+    """Yield what stands between the commas outside of brackets and strings."""
+    depth = start = 0
+    for token in _TOKEN.finditer(arguments):
+        depth += (token[0] in "([{") - (token[0] in ")]}")
+        if token[0] == "," and not depth:
+            yield arguments[start : token.start()].strip()
+            start = token.end()
+    if arguments[start:].strip():
+        yield arguments[start:].strip()
+
+
 class _Reporting(Notes):
+    counts_ways = False
+
     def __init__(self, code: RwfCode, listener: Listener) -> None:
         super().__init__()
         self._code = code
@@ -117,6 +258,12 @@ class _Reporting(Notes):
 
         return reported, accept and self._guarded(accept)
 
+    def function(self, index: int) -> Notes | None:
+        if not self._code.functions:
+            return None
+        function, source = self._code.functions[index]
+        return _ReportingCall(function, source, self._code.file_of(source), self._listener)
+
     def _guarded(self, run: Any) -> Any:
         def guarded(*given: Any) -> Any:
             try:
@@ -126,3 +273,42 @@ class _Reporting(Notes):
                 raise
 
         return guarded
+
+
+class _ReportingCall(Notes):
+    """Reports the statements of one `fn`. None calls itself, so it has one call at a time."""
+
+    counts_ways = False
+
+    def __init__(self, function: Compiled, source: Source, file: str, listener: Listener) -> None:
+        super().__init__()
+        self._function, self._source, self._file, self._listener = function, source, file, listener
+        self._frame: Frame | None = None
+
+    def called(self, body: Any) -> Any:
+        listener, name = self._listener, f"{self._function.function.name.text}()"
+
+        def call(values: Any) -> Any:
+            frame = self._frame = None if listener.running is None else listener.calls(name)
+            if frame is None:
+                return body(values)
+            try:
+                return body(values)
+            except (WorkflowFailed, Cancelled) as error:
+                listener.raised(error, frame)
+                raise
+            finally:
+                listener.stands_in(frame.parent or frame)
+
+        return call
+
+    def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
+        line, column = self._source.place(self._function.checked.spans[number].start)
+
+        def reported(values: Any) -> Any:
+            if self._frame is not None:
+                scope = InFunction(values, self._function, number)
+                self._listener.statement(self._frame, self._file, line, scope, column)
+            return run(values)
+
+        return reported, accept

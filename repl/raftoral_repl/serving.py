@@ -62,7 +62,7 @@ class Deployed:
         try:
             if one.kind == "rwf":
                 source = Source(decode(one.ir).path, one.source)
-                return RwfCode(Inspector(source, None, one.name, one.version))
+                return RwfCode(Inspector(source, None, one.name, one.version), functions=False)
             code = PythonCode(reduce(getattr, self.qualname.split("."), self._imported()))
         except (Exception, SystemExit) as error:  # Importing runs code of the application.
             return f"Its code cannot be loaded: {error}"

@@ -8,24 +8,31 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
-from raftoral.errors import CorruptionError, UsageError
+from raftoral.errors import CorruptionError, RaftoralError, UsageError
 from raftoral.ids import RunId
-from raftoral.replay.history import RunEnded, RunStarted, is_kind
+from raftoral.replay.history import ChildEnded, ChildRequested, RunEnded, RunStarted, is_kind
 from raftoral.replay.text import visible
-from raftoral_repl.forks import History
-from raftoral_repl.opening import is_file
+from raftoral.runtime.base.sealing import readable
+from raftoral_repl.drafts import Draft
+from raftoral_repl.history import History, steps_of
+from raftoral_repl.opening import is_file, run_of_test
 from raftoral_repl.trace import Trace
+from raftoral_repl.walking import walk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Mapping
 
     from raftoral.runtime.views import HistoryView
     from raftoral_repl.breakpoints import Breakpoint
     from raftoral_repl.code import Code
+    from raftoral_repl.history import Route
     from raftoral_repl.opening import Sources
     from raftoral_repl.trace import Stop
+    from raftoral_repl.words import Line
+
+T = TypeVar("T")
 
 Move: TypeAlias = Literal["step", "next", "event", "finish", "until", "continue"]
 RECORDED: Final = "recorded"
@@ -33,15 +40,24 @@ RECORDED: Final = "recorded"
 
 @dataclass
 class Run:
-    """The open run: ``histories`` are the recorded one and its forks. ``attached``: it comes from the cluster."""
+    """The open run: ``histories`` are the first one and its forks. ``attached``: it comes from the cluster.
+
+    The user stands in the history ``root``, or in its descendant at ``route``.
+    """
 
     view: HistoryView
     attached: bool
     histories: list[History]
-    current: History
-    marks: dict[str, tuple[History, int]] = field(default_factory=dict)
+    root: History
+    route: Route = ()
+    marks: dict[str, tuple[History, Route, int]] = field(default_factory=dict)
     ids: dict[str, str] = field(default_factory=dict)
     """The id that real activities get as that of their run, for each fork that has called one."""
+
+    @property
+    def current(self) -> History:
+        """The history in which the user stands."""
+        return self.root.at(self.route)
 
     @property
     def next_name(self) -> str:
@@ -61,8 +77,12 @@ class Session:
         self.displays: list[str] = []
         self.typed: list[str] = []
         """The commands that have worked, for `script`."""
-        self.unconfirmed = ""
-        """The step whose activity `yes` would call."""
+        self.unconfirmed: Callable[[], Iterator[Line | str]] | None = None
+        """What `yes` would do."""
+        self.real: set[str] = set()
+        """The activities that are called without asking again."""
+        self.last_new = ""
+        self.may_deploy = False
         self._numbers = 0
 
     @property
@@ -70,9 +90,35 @@ class Session:
         """The open run; `UsageError` if there is none."""
         if self.opened is None:
             raise UsageError(
-                "no run is open; `open FILE.rhx` or `open RUN` opens one, `runs` lists them"
+                "there is no run yet; `new` starts one"
+                if self.sources.draft
+                else "no run is open; `open FILE.rhx` or `open RUN` opens one, `runs` lists them"
             )
         return self.opened
+
+    @property
+    def draft(self) -> Draft:
+        """The file that is being written; `UsageError` if there is none."""
+        if self.sources.draft is None:
+            raise UsageError("no file is open; `open FILE.rwf` or `open FILE.py` opens one")
+        return self.sources.draft
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether that file, or one that it imports, was saved since it was read."""
+        return self.sources.draft is not None and self.sources.draft.is_saved
+
+    @property
+    def code(self) -> Code:
+        """The code of the current history, or that of the file while there is no run."""
+        draft = self.sources.draft
+        return draft.code if self.opened is None and draft else self.trace.code
+
+    def look(self, look: Callable[[Any], T]) -> T:
+        """Return what ``look`` returns for the scope of the chosen frame; without a run it has no variables."""
+        if self.opened is None:
+            return look(self.code.outside())
+        return self.trace.look(self.focus, look)
 
     @property
     def trace(self) -> Trace:
@@ -89,26 +135,102 @@ class Session:
         """The run or fork, and how many of its events lie behind."""
         if self.opened is None:
             return "raftoral> "
-        name = self.run.current.name if self.run.current.parent else self.run.view.run_id
-        return f"{visible(name if len(name) <= 24 else name[:22] + '..')}:{self.stop.position}> "
+        run = self.run
+        name = run.root.name if run.root.parent or run.root.is_local else run.view.run_id
+        name = "/".join([name if len(name) <= 24 else name[:22] + "..", *steps_of(run.route)])
+        return f"{visible(name if len(name) <= 48 else '..' + name[-46:])}:{self.stop.position}> "
 
     # -------------------------------------------------------------- histories
     def open(self, target: str, on: str | None = None, generation: int | None = None) -> None:
-        """Open a file or a run: at the cause if it failed, at its end if it waits, else at its first statement."""
-        view = self.sources.history(target, generation)
-        recorded = _recorded(
-            view, self.sources.code(view, on or (target if target.endswith(".rwf") else None))
-        )
-        self.opened = Run(view, not is_file(target) and generation is None, [recorded], recorded)
-        trace = recorded.trace
-        self.go(trace.cause or (len(trace.stops) - 1 if trace.waits or trace.problem else 1))
+        """Open a file or a run: at the cause if it failed, at its end if it waits, else at its first statement.
 
-    def switch(self, history: History, at: int) -> None:
+        A file without tests opens without a run. One with mistakes raises its reports, and is watched for a save
+        unless a run is open.
+        """
+        sources, before = self.sources, self.sources.draft
+        is_source = _is_source(target)
+        named = [target if is_source else None, on, sources.app]
+        spec = next((each for each in named if each and _is_source(each)), None)
+        sources.draft = draft = None if spec is None else Draft(spec)
+        try:
+            if is_source and draft and draft.problem:
+                raise UsageError(draft.problem)  # noqa: TRY301
+            if is_source and generation is None and on is None:
+                self.open_draft()
+            else:
+                view = sources.history(target, generation)
+                self._open(view, on, attached=not is_file(target) and generation is None)
+        except BaseException:
+            if self.opened is not None or not is_source:
+                sources.draft = before
+            raise
+        self.last_new, self.real = "", set()
+
+    def open_draft(self, title: str | None = None) -> None:
+        """Open a test of the file; see `run_of_test`. Without tests no run is open afterwards."""
+        draft = self.draft
+        if draft.has_tests or title is not None:
+            self._open(run_of_test(draft.path, title), draft.path, attached=False)
+        else:
+            self.opened = None
+
+    def _open(self, view: HistoryView, on: str | None, *, attached: bool) -> None:
+        below = {each.run_id: each for each in getattr(view, "below", ())}
+        recorded = self._tree(view, self.sources.code(view, on), below)
+        self.opened = Run(view, attached, [recorded], recorded)
+        self.go(_opening(recorded.trace))
+
+    def _tree(self, view: HistoryView, code: Code, below: Mapping[str, HistoryView]) -> History:
+        history = _recorded(view, code)
+        for event in history.trace.events:
+            if isinstance(event, ChildRequested) and event.id in below:
+                with suppress(RaftoralError):  # Entering it says what is wrong.
+                    history.children[event.path] = self._child(history, below[event.id], below)
+        return history
+
+    def _child(
+        self, parent: History, view: HistoryView, below: Mapping[str, HistoryView]
+    ) -> History:
+        view = readable(view)
+        code = parent.trace.code.sibling(view.name, view.version) or self.sources.code(view)
+        return self._tree(view, code, below)
+
+    def child(self, route: Route, path: str) -> History:
+        """Return the child of a step; that of a run on a cluster is fetched, and again while it is live."""
+        run, parent = self.run, self.run.root.at(route)
+        event: Any = parent.trace.events[parent.trace.stops[parent.trace.requests[path]].position]
+        known, is_fork = parent.children.get(path), run.root.parent is not None
+        if known is not None and (known.is_over or is_fork or not run.attached):
+            return known
+        recorded = dict(run.histories[0].tree()).get(route)
+        below = {each.run_id: each for each in getattr(run.view, "below", ())}
+        if recorded and event in recorded.trace.events and (run.attached or event.id in below):
+            view = below.get(event.id) or self.sources.cluster.history(event.id)
+            if known is None or view.events != known.trace.history:
+                parent.children[path] = self._child(parent, view, below)
+            return parent.children[path]
+        raise UsageError(
+            f"the history of the child `{path}` is not here: it is mocked, or {event.name} is not in this file or export"
+        )
+
+    def enter(self, route: Route, at: int | None = None) -> None:
+        """Stand in a run of the current tree; without a stop, where a run is opened."""
+        self.run.route = route
+        self.go(_opening(self.trace) if at is None else min(at, len(self.trace.stops) - 1))
+
+    def switch(self, history: History, at: int, route: Route = ()) -> None:
         """Stand at a stop of another history, which is kept from now on."""
         if history not in self.run.histories:
             self.run.histories.append(history)
-        self.run.current = history
-        self.go(min(at, len(history.trace.stops) - 1))
+        self.run.root = history
+        self.enter(route if route in dict(history.tree()) else (), at)
+
+    def failed_child(self) -> str | None:
+        """Return the step whose child has raised the error at which the user stands."""
+        stop, events = self.trace.stops[self.focus], self.trace.events
+        path = self.trace.calls.get(stop.statement) if stop.kind == "raise" else None
+        has_failed = any(isinstance(e, ChildEnded) and e.path == path and not e.ok for e in events)
+        return path if has_failed else None
 
     @property
     def is_live(self) -> bool:
@@ -117,7 +239,8 @@ class Session:
         return bool(
             run
             and run.attached
-            and not run.current.parent
+            and not run.root.parent
+            and not run.route
             and not is_kind(run.view.events[-1], RunEnded)
         )
 
@@ -145,8 +268,9 @@ class Session:
         )
         if not (goes_on and same_code):
             run.marks = {name: mark for name, mark in run.marks.items() if mark[0] is not recorded}
-            if run.current is recorded:
-                self.go(1)
+            recorded.children = {}
+            if run.root is recorded:
+                self.enter((), 1)
 
     # -------------------------------------------------------------- moves
     def go(self, at: int) -> None:
@@ -156,15 +280,55 @@ class Session:
 
     def move(self, how: Move, direction: int, line: int = 0) -> None:
         """Go forwards (1) or back (-1) until the move is done, a breakpoint is hit, or the history ends."""
-        stops, is_goal = self.trace.stops, self._goal(how, direction, line)
-        active = {n: each.hits(self.trace) for n, each in self.breakpoints.items() if each.enabled}
-        ahead = range(self.at + 1, len(stops)) if direction > 0 else range(self.at - 1, 0, -1)
-        at = self.at
-        for at in ahead:
-            if is_goal(stops[at]) or any(at in hits for hits in active.values()):
-                break
-        self.go(at)
-        self.hit = [(n, self.breakpoints[n]) for n, hits in active.items() if at in hits and ahead]
+        start, stop = self.run.route, self.stop
+        active = {n: each for n, each in self.breakpoints.items() if each.enabled}
+        called = self.trace.calls.get(stop.statement)
+        if (how, direction, stop.kind) == ("step", 1, "end") and called in self.trace.waits:
+            self.child(start, called)
+            self.enter((*start, called), 1)
+            return
+
+        def enters(route: Route, history: History, path: str) -> History | None:
+            if how == "step":
+                with suppress(RaftoralError):  # Then it goes over the child.
+                    return self.child(route, path)
+            return history.children.get(path) if active else None
+
+        is_goal, level = self._goal(how, direction, line), steps_of(start)
+        found, seen, hits = (start, self.at), None, {}
+        waits_here = stop.kind == "end" and not self.run.current.is_over and direction > 0
+        ahead = (
+            ()
+            if waits_here and how != "finish"
+            else walk(self.run.root, start, self.at, direction, enters)
+        )
+        for route, history, at in ahead:
+            if history is not seen:
+                seen, steps = history, steps_of(route)
+                hits = {n: each.hits(history.trace) for n, each in active.items()}
+                is_above = steps == level[: len(steps)]
+            stop = history.trace.stops[at]
+            is_hit = any(at in each for each in hits.values())
+            if is_above or is_hit:
+                found = route, at
+            if stop.kind == "end" and not is_hit:
+                is_left = how == "finish" and route == start
+                if history.is_over or is_left or direction < 0 or not (is_above or how == "step"):
+                    continue
+            elif route == start:
+                if not (is_hit or is_goal(stop)):
+                    continue
+            elif not (is_hit or _is_goal_elsewhere(how, stop, is_above=is_above)):
+                continue
+            found = route, at
+            break
+        has_moved = found != (start, self.at)
+        self.enter(*found)
+        self.hit = [
+            (n, each)
+            for n, each in active.items()
+            if has_moved and self.at in each.hits(self.trace)
+        ]
         for number, each in self.hit:
             if each.once:
                 del self.breakpoints[number]
@@ -198,7 +362,18 @@ class Session:
 
     def add(self, new: Breakpoint) -> int:
         """Add a breakpoint and return its number; `UsageError` if it means nothing here."""
-        new.check(self.trace)
+        errors = []
+        histories = [self.run.current, *(each for _, each in self.run.root.tree())]
+        for history in histories:
+            try:
+                new.check(history.trace)
+                break
+            except UsageError as error:
+                errors.append(error)
+        else:
+            draft = self.sources.draft
+            if not (draft and any(new.what in each.callables() for each in draft.codes)):
+                raise errors[0]
         self._numbers += 1
         self.breakpoints[self._numbers] = new
         return self._numbers
@@ -210,6 +385,21 @@ class Session:
             with suppress(UsageError, KeyError):
                 found[each] = self.trace.texts(each)[self.trace.stops[self.focus].statement]
         return found
+
+
+def _is_source(target: str) -> bool:
+    return target.endswith((".rwf", ".py"))
+
+
+def _opening(trace: Trace) -> int:
+    return trace.cause or (len(trace.stops) - 1 if trace.waits or trace.problem else 1)
+
+
+def _is_goal_elsewhere(how: Move, stop: Stop, *, is_above: bool) -> bool:
+    """Return whether a move ends in another run: one that it has returned to, or a child that it steps into."""
+    if how in ("event", "continue"):
+        return is_above and stop.kind == how
+    return stop.kind != "event" and (is_above or how == "step")
 
 
 def _recorded(view: HistoryView, code: Code) -> History:

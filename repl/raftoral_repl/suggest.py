@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.errors import RaftoralError
+from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral_repl.breakpoints import places
 from raftoral_repl.commands import named
 from raftoral_repl.commands.table import COMMANDS
+from raftoral_repl.hints import open_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,6 +44,8 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     usage = named(first)[0].usage if space and len(named(first)) == 1 else "EXPR"
     if not space or "COMMAND" in usage:
         yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
+    if first in ("new", "signal", "update") and space:
+        yield from _in_call(session, first, rest)
     if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
         yield from _in_expression(session, text)
         return
@@ -53,9 +57,10 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
             for each in sorted(Path(folder).iterdir())
         )
     words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
-    if " " not in rest and re.search("KEY|ACTIVITY|ARGUMENTS", usage):
-        trace = session.trace
-        words = [*trace.waits, *map(trace.name_of, trace.waits), *places(trace), *words]
+    if " " not in rest and re.search("KEY|ACTIVITY", usage):
+        trace, steps = session.trace, [*open_steps(session.run.root)]
+        waits = [*(each.wait.path for each in steps), *(each.name for each in steps)]
+        words = [*waits, *places(trace), *trace.code.callables(), *words]
     if "MARK" in usage:
         words += [f"'{name}" for name in session.run.marks]
     if "BRANCH" in usage:
@@ -65,9 +70,38 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     yield from ((begun, word, "") for word in words if word)
 
 
+def _in_call(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the workflows, or the signals or updates that are waited for; behind a name, its next fields."""
+    if command == "new":
+        calls = {each.definition.name: (each, each.inputs()) for each in session.draft.codes}
+    else:
+        kind = SignalWait if command == "signal" else UpdateWait
+        asked = [(s.history.trace, s.wait) for s in open_steps(session.run.root)]
+        asked += [(session.trace, wait) for _, wait in session.trace.asked.values()]
+        calls = {
+            wait.effect.name: (trace.code, trace.code.mail_fields(wait))
+            for trace, wait in asked
+            if isinstance(wait, SignalWait | UpdateWait) and isinstance(wait, kind)
+        }
+    name, bracket, given = rest.partition("(")
+    if not bracket:
+        for each, (code, fields) in calls.items():
+            first = next((key and key + code.names_with for key in fields), ")")
+            yield name, f"{each}({first}", code.call_text(each, fields)
+    elif name in calls and (begun := re.search(r"(?:^|,)\s*(\w*)$", given)):
+        code, fields = calls[name]
+        for key, kind_text in fields.items():
+            if key and not re.search(rf"\b{key}\s*[:=]", given):
+                yield begun[1], key + code.names_with, kind_text
+
+
 def _in_expression(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
-    trace, code = session.trace, session.trace.code
     begun = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
+    code = session.code
+    if session.opened is None:
+        yield from ((begun, name, "") for name in code.names())
+        return
+    trace = session.trace
     if compared := re.search(r"(\w+)\s*[=!]=\s*$", text.removesuffix(begun)):
         values = dict.fromkeys(stop.variables.get(compared[1], "...") for stop in trace.stops)
         yield from ((begun, value, "a value in this run") for value in values if "..." not in value)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
 from raftoral.replay.divergence import explain, render
 from raftoral.replay.failures import as_error, recorded
-from raftoral.replay.history import RunEnded, take
+from raftoral.replay.history import ChildRequested, RunEnded, take
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral.replay.wording import error_line
@@ -34,6 +34,8 @@ T = TypeVar("T")
 
 STOPS_MAX: Final = 500_000
 """The trace ends after so many stops: the code may compute without end."""
+PURE_STOPS_MAX: Final = 100_000
+"""After so many statements of pure functions, later calls are stepped over."""
 
 
 class Stop(NamedTuple):
@@ -89,6 +91,10 @@ class Trace:
         """After how many events each was asked for."""
         self.over_after: dict[str, int] = {}
         """After how many events each was no longer waited for."""
+        self.requests: dict[str, int] = {}
+        """For each child the stop of the event that asked for it."""
+        self.calls: dict[int, str] = {}
+        """The statements that asked for a child, with its path."""
         self.diverges = False
         self.problem: list[str] = []
         """Why the code did not come to the end of the history."""
@@ -99,6 +105,7 @@ class Trace:
             self.bugs = [words for words, _ in recorder.bugs.values()]
             self.cause = recorder.cause()
             """The stop that raised the error which ended or parked the run, if one did."""
+        self.doors = {at: path for path, at in self.requests.items()}
         self._texts: dict[str, dict[int, str]] = {}
 
     def _record(self, recorder: _Recorder) -> None:
@@ -107,6 +114,9 @@ class Trace:
                 for event, data in zip(self.events, self.history, strict=True):
                     self.event_stops.append(len(self.stops))
                     recorder.mark("event", path_of(event))
+                    if isinstance(event, ChildRequested):
+                        self.requests[event.path] = self.event_stops[-1]
+                        self.calls[self.stops[-1].statement] = event.path
                     recorder.feed(data)
                 recorder.run_ahead()  # A bug may lie behind a checkpoint that was never settled.
         except NonDeterminismError as error:
@@ -209,6 +219,8 @@ class _Recorder(Replay):
         super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
         self._trace = trace
         self._branch = self.root
+        self._pure: set[Frame] = set()
+        self._pure_stops = 0
         self._threads: dict[Branch, Thread] = {}
         self._errors: dict[int, tuple[int, BaseException]] = {}
         self._texts: dict[str, tuple[object, str]] = {}
@@ -237,6 +249,7 @@ class _Recorder(Replay):
         stops, code = self._trace.stops, self._trace.code
         if len(stops) >= STOPS_MAX:
             raise _Enough
+        self._pure_stops += frame in self._pure
         variables = {}
         for name, one in code.variables(scope).items():
             known = self._texts.get(name)
@@ -253,6 +266,13 @@ class _Recorder(Replay):
         stops.append(
             Stop("statement", self.position, frame, file, line, shared, frame.last, caller, column)
         )
+
+    def calls(self, name: str) -> Frame | None:
+        at = self._place(self._branch)
+        if at < 0 or self._pure_stops >= PURE_STOPS_MAX:
+            return None
+        self._pure.add(frame := Frame(name, self._trace.stops[at].frame))
+        return frame
 
     def stands_in(self, frame: Frame) -> None:
         thread = self._thread(self._branch)
@@ -348,7 +368,7 @@ class _Visitor(Replay):
             stop = self._stops[at]
             if stop.kind in ("event", "end"):
                 return
-            if (stop.kind, stop.line, stop.file) == ("statement", line, file):
+            if (stop.kind, stop.line, stop.column, stop.file) == ("statement", line, column, file):
                 self.at = at
                 break
         if self.at in self._wanted:
@@ -359,6 +379,9 @@ class _Visitor(Replay):
         if self.at >= self._final:
             self.running = None
             raise _Enough
+
+    def calls(self, name: str) -> Frame | None:
+        return self.running
 
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
         """Do nothing: the trace has all errors."""

@@ -8,18 +8,21 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.registry import definition
 from raftoral.replay.failures import as_error
-from raftoral.replay.history import RunEnded
+from raftoral.replay.history import ContinuedAsNew, RunEnded
 from raftoral.replay.text import text_of, visible
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.replay.wording import describe
 from raftoral.values import format_span, instant_of, span_of
+from raftoral_repl.hints import hint, open_steps
+from raftoral_repl.history import NEXT, steps_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from raftoral.registry.definition import Definition
     from raftoral.runtime.views import HistoryView
-    from raftoral_repl.forks import History
+    from raftoral_repl.drafts import Draft
+    from raftoral_repl.history import History
     from raftoral_repl.session import Session
     from raftoral_repl.trace import Stop, Trace
 
@@ -81,8 +84,19 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
     return not definition.changes(replace(code, source=view.source, ir=view.ir), code)
 
 
+def overview(draft: Draft) -> Iterator[Line | str]:
+    """Yield the workflows of a file, and how to start one."""
+    calls = [each.call_text(each.definition.name, each.inputs()) for each in draft.codes]
+    yield f"{draft.path}: {', '.join(dict.fromkeys(calls)) or 'no workflow yet'}"
+    starts = "`new NAME(ARGUMENTS)` starts a run; " * bool(calls)
+    yield Line(f"{starts}any other line is an expression; `help` lists the commands", "note")
+
+
 def opened(session: Session) -> Iterator[Line | str]:
     """Yield what was opened, and where the user stands."""
+    if session.opened is None:
+        yield from overview(session.draft)
+        return
     view = session.run.view
     yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
     if not _is_recorded_code(session.trace.code.definition, view):
@@ -96,7 +110,14 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
     for number, each in session.hit if session.focus == session.at else ():
         words = each.hits(trace)[session.at]
         yield Line(f"{each.kind} {number}, {each}{words and ': '}{words}", "note")
-    yield Line(f"> {place(stop)}", "place")
+    child, generation = (
+        "/".join(steps_of(session.run.route)),
+        session.run.current.started.generation,
+    )
+    which = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
+        NEXT in session.run.route and generation > 0
+    )
+    yield Line(f"> {place(stop)}" + f" ({', '.join(which)})" * bool(which), "place")
     yield Line(f"  {statement(trace, stop)}", "source")
     if before is not None:
         yield from changes(before.variables, stop.variables)
@@ -106,6 +127,11 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
     elif stop.kind == "raise":
         yield Line(f"  raises {stop.error}", "error")
         yield from _traceback(stop.traceback)
+        if failed := session.failed_child():
+            yield Line(
+                f"  it comes from the child `{failed}`; `goto cause` or `open {failed}` goes there",
+                "note",
+            )
     elif stop.kind == "end":
         yield from ending(session.run.current)
 
@@ -119,20 +145,37 @@ def ending(history: History) -> Iterator[Line]:
         )
         yield from (Line(f"  {line}") for line in trace.problem)
         return
-    yield from (Line(f"the run is parked by a bug: {bug}", "error") for bug in trace.bugs)
-    for wait in [*trace.waits.values()][:10]:
+    for route, each in history.tree():
+        yield from (
+            Line(f"{_who(route)} is parked by a bug: {bug}", "error") for bug in each.trace.bugs
+        )
+    steps, said = [*open_steps(history)], set()
+    first = next((each for each in steps if each.takes_answer), None)
+    for step in steps[:10]:
+        wait = step.wait
         attempt = (
             f", attempt {wait.attempt}"
             if isinstance(wait, ComputeWait) and wait.attempt > 1
             else ""
         )
-        yield Line(f"the run waits for {describe_waiting(wait)}{attempt}", "note")
-    if len(trace.waits) > 10:
-        yield Line(f"and for {len(trace.waits) - 10} more steps", "note")
+        yield Line(f"{_who(step.route)} waits for {describe_waiting(wait)}{attempt}", "note")
+        if (step.name or wait.path) not in said and (words := hint(step, is_first=step is first)):
+            said.add(step.name or wait.path)
+            yield Line(f"  {words}")
+    if len(steps) > 10:
+        yield Line(f"and for {len(steps) - 10} more steps", "note")
+    trace = history.newest.trace
     if not trace.waits and not trace.bugs:
-        yield Line(f"the end: {describe(trace.events[-1])}", "note")
+        took = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
+        yield Line(f"the end{took}: {describe(trace.events[-1])}", "note")
+        if isinstance(trace.events[-1], ContinuedAsNew) and history.is_local:
+            yield Line("the debugger follows no more generations", "note")
         if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
             yield from _traceback(as_error(last.value).traceback)
+
+
+def _who(route: tuple[str, ...]) -> str:
+    return f"the child {'/'.join(steps_of(route))}" if steps_of(route) else "the run"
 
 
 def _traceback(text: str) -> Iterator[Line]:

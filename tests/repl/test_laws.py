@@ -85,7 +85,7 @@ def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
     session, chance = by_chance(seed), Random(seed)
     before, names = (
         [*session.trace.history],
-        sorted(COMMANDS.keys() - {"quit", "open", "attach", "runs"}),
+        sorted(COMMANDS.keys() - {"quit", "open", "attach", "runs", "new", "reload"}),
     )
     for _ in range(400):
         name = chance.choice([*names, *["edit", "drop", "answer", "goto"] * 4])

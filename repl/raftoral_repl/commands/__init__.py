@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral_repl.breakpoints import near
-from raftoral_repl.commands import change, keep, load, look, move, stop
+from raftoral_repl.commands import change, draft, keep, load, look, move, stop
 from raftoral_repl.commands.table import COMMANDS, command
 from raftoral_repl.words import printable
 
@@ -20,9 +20,11 @@ if TYPE_CHECKING:
     from raftoral_repl.words import Line
 
 GROUPS: Final = [
-    each.__name__.rpartition(".")[2] for each in (load, move, stop, look, change, keep)
+    each.__name__.rpartition(".")[2] for each in (load, draft, move, stop, look, change, keep)
 ]
-_NOT_IN_SCRIPTS: Final = ("script", "export", "record-test", "help", "follow", "runs")
+_NOT_IN_SCRIPTS: Final = ("script", "export", "record-test", "help", "follow", "runs", "deploy")
+_IN_FULL: Final = ("new", "update", "cancel", "deploy")
+"""These have no abbreviations."""
 _OPERATOR: Final = re.compile(r"[=!<>]=|[<>*+%-] |(and|or|in|is) ")
 
 
@@ -38,18 +40,21 @@ def execute(session: Session, line: str) -> Iterator[Line]:
         return
     found, rest = _parsed(session, re.sub(r"^\?\s*", "help ", line))
     if found.name != "yes":
-        session.unconfirmed = ""
+        session.unconfirmed = None
     if (rest and not found.usage) or (not rest and found.usage and found.usage[0] != "["):
         raise UsageError(f"write: {found.name} {found.usage}".rstrip())
+    is_deploy = getattr(session.unconfirmed, "is_deploy", False)
     yield from printable(found.run(session, rest))
-    if found.name not in _NOT_IN_SCRIPTS:
+    if found.name not in _NOT_IN_SCRIPTS and not is_deploy:
         session.typed.append(f"{found.name} {rest}".rstrip())
 
 
 def named(word: str) -> list[Command]:
     """Return the command with this name or alias, or else all that begin so."""
     exact = [each for each in COMMANDS.values() if word == each.name or word in each.aliases]
-    return exact or [each for name, each in COMMANDS.items() if name.startswith(word)]
+    return exact or [
+        each for name, each in COMMANDS.items() if name.startswith(word) and name not in _IN_FULL
+    ]
 
 
 def _parsed(session: Session, line: str) -> tuple[Command, str]:
@@ -69,7 +74,15 @@ def _parsed(session: Session, line: str) -> tuple[Command, str]:
         return found[0], rest
     if found:
         raise UsageError(f"`{word}` can be {', '.join(each.name for each in found)}")
-    if re.fullmatch(r"[a-z_-]+", word) and word not in ("not", "if", "true", "false", "none"):
+    names = session.code.names() if session.opened or session.sources.draft else []
+    if re.fullmatch(r"[a-z_-]+", word) and word not in (
+        "not",
+        "if",
+        "true",
+        "false",
+        "none",
+        *names,
+    ):
         raise UsageError(
             f"`{word}` is no command and no variable here{near(word, COMMANDS) or '; try `help`'}"
         )

@@ -2,40 +2,40 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 import re
-import secrets
-import traceback
-from concurrent.futures import Future
 from contextlib import closing
-from contextvars import copy_context
-from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
-from raftoral.ids import Epoch, RunId
-from raftoral.registry.app import Registry
-from raftoral.registry.loader import Loader
+from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay import history as h
-from raftoral.replay.context import ActivityContext, attempt_context
-from raftoral.replay.failures import as_error, raised
-from raftoral.replay.packing import pack_result
-from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait
-from raftoral.replay.wording import describe_call
+from raftoral.replay.failures import as_error
+from raftoral.replay.text import short
+from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, UpdateWait
+from raftoral.replay.wording import describe_call, error_line
 from raftoral.values import millis_of, parse_span
 from raftoral_repl import words
 from raftoral_repl.breakpoints import near, stops_at
+from raftoral_repl.commands.calling import call, function_of
 from raftoral_repl.commands.table import command, number
+from raftoral_repl.continuing import FAILURES_MAX
 from raftoral_repl.forks import Forking
+from raftoral_repl.hints import Open, open_steps
+from raftoral_repl.history import BY_USER, NEXT
+from raftoral_repl.rwf import RwfCode
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
     from raftoral.replay.waits import Wait
+    from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
-    from raftoral_repl.forks import History, Outcome
+    from raftoral_repl.history import History, Outcome, Route
     from raftoral_repl.session import Session
+    from raftoral_repl.trace import Trace
 
 _OUTCOME: Final = re.compile(r"(?:(\S+)\s+)??(result\s*=|returns\b|fails\b)\s*(.+)", re.DOTALL)
 _ANSWERS: Final = (
@@ -48,34 +48,60 @@ _ANSWERS: Final = (
 )
 
 
-def _forked(
-    session: Session, forking: Forking, change: str, cut: int, *, extends: bool = False
-) -> Output:
-    """Stand in the new history, where it differs. What ``extends`` a fork at its end makes no new one."""
-    run, old = session.run, session.run.current
-    change = " ".join(change.split())
-    new = forking.finish(run.next_name, change)
-    if extends and old.parent is not None:
-        new.name, new.parent, new.change = old.name, old.parent, f"{old.change}; {change}"
-        vars(old).update(vars(new))  # Marks and other forks refer to it.
-        new = old
-    session.switch(
-        new,
-        [*new.trace.event_stops, len(new.trace.stops) - 1][min(cut, len(new.trace.event_stops))],
-    )
-    yield f"{new.name} has {len(new.times)} events; you are at event {cut}"
-    yield from words.ending(new)
-    if _open_steps(new):
-        yield Line("no recorded answer fits; go on with `answer`, `mock` or `real`", "note")
+def _change(
+    session: Session, route: Route, cut: int, change: str, do: Callable[[Forking], object]
+) -> bool:
+    """Change the run at ``route`` behind ``cut`` events and stand in the result; return whether that is a new fork.
 
-
-def _forking(session: Session, cut: int) -> closing[Forking]:
-    trace = session.trace
+    A change at the end of a fork or of a local run extends it.
+    """
+    run, old = session.run, session.run.root
+    trace = old.at(route).trace
     if cut > trace.stops[-1].position or (trace.problem and not trace.diverges):
         raise UsageError("the code does not come to this event")
     if isinstance(trace.events[cut - 1], h.RunEnded | h.ContinuedAsNew):
         raise UsageError("the run has ended here; go back first")
-    return closing(Forking(session.run.current, cut))
+    change = " ".join(change.split())
+    with closing(Forking(old, cut, route)) as forking:
+        do(forking)
+        new = forking.finish(run.next_name, change)
+    extends = cut == len(trace.events) and (old.parent is not None or old.is_local)
+    if extends:
+        new.name, new.parent = old.name, old.parent
+        new.change = f"{old.change}; {change}" if old.parent else old.change
+        vars(old).update(vars(new))  # Marks and other forks refer to it.
+        new = old
+    if new.is_local:
+        to_end(session, new, run.route if extends else route)
+    else:
+        trace = dict(new.tree()).get(route, new).trace
+        at = [*trace.event_stops, len(trace.stops) - 1][min(cut, len(trace.event_stops))]
+        session.switch(new, at, route)
+    return not extends
+
+
+def to_end(session: Session, top: History, route: Route = ()) -> None:
+    """Stand at the end of a run; if it is over, at that of its next generation or its parent."""
+    tree = dict(top.tree())
+    while route and (route not in tree or tree[route].newest.is_over):
+        route = route[:-1]
+    while NEXT in tree[route].children:
+        route = (*route, NEXT)
+    session.switch(top, len(tree[route].trace.stops) - 1, route)
+
+
+def _changed(
+    session: Session, route: Route, cut: int, change: str, do: Callable[[Forking], object]
+) -> Output:
+    is_new = _change(session, route, cut, change, do)
+    yield from call_allowed(session)
+    top = session.run.root
+    if top.is_local:
+        yield from [f"this changes the past, so it is the new fork {top.name}"] * is_new
+        yield from words.stopped(session)
+    else:
+        yield f"{top.name} has {len(session.run.current.times)} events; you are at event {cut}"
+        yield from words.ending(top)
 
 
 def _event(session: Session, which: str | None) -> int:
@@ -103,14 +129,27 @@ def _split(name: str, rest: str) -> tuple[str | None, bool, str]:
     return found[1], found[2] == "fails", found[3]
 
 
-def _outcome(session: Session, wait: Wait, fails: bool, text: str) -> Outcome:
+def _outcome(trace: Trace, wait: Wait, fails: bool, text: str) -> Outcome:
     """Return the value or error of an expression, which sees the variables of the step."""
-    trace, at = session.trace, session.trace.asked[wait.path][0]
-    if not fails:
-        return trace.look(at, lambda scope: trace.code.answer(text, scope, wait))
+    code = trace.code
+    return trace.look(
+        trace.asked[wait.path][0],
+        lambda scope: _error(code, text, scope) if fails else code.answer(text, scope, wait),
+    )
+
+
+def _error(code: Code, text: str, scope: Any) -> Exception:
+    """Return an error. A bare name that is not declared stands for an exception of the activity."""
     if re.fullmatch(r"[A-Z]\w*", text):
-        return WorkflowFailed(text)
-    error = trace.look(at, lambda scope: trace.code.evaluate(text, scope)).value
+        declared = (
+            code.inspector.workflow.definitions.known.errors if isinstance(code, RwfCode) else {}
+        )
+        if text not in declared and (meant := near(text, declared, 0.85)):
+            raise UsageError(f"no error {text} is declared{meant}")
+        if text not in declared or not declared[text].fields:
+            return WorkflowFailed(text)
+        text += "()"
+    error = code.evaluate(text, scope).value
     if not isinstance(error, str | Exception):
         raise UsageError("a step fails with an error or a text")
     return WorkflowFailed("Failed", error) if isinstance(error, str) else error
@@ -126,13 +165,16 @@ def _edit(session: Session, rest: str) -> Output:
         raise UsageError(
             f"event {at} is a {type(event).__name__}; only what came from outside has a result to edit"
         )
-    with _forking(session, at) as forking:
-        wait = forking.replay.waits.get(event.path)
+
+    def edit(forking: Forking) -> None:
+        wait = forking.run.replay.waits.get(event.path)
         if wait is None:
             raise UsageError(f"the code does not wait for `{event.path}` there")
-        forking.drop(event)
-        forking.answer(wait, _outcome(session, wait, fails, text), at=session.run.current.times[at])
-        yield from _forked(session, forking, f"edit {rest}", at)
+        forking.run.drop(event)
+        outcome = _outcome(session.trace, wait, fails, text)
+        forking.run.answer(wait, outcome, at=session.run.current.times[at])
+
+    return _changed(session, session.run.route, at, f"edit {rest}", edit)
 
 
 @command("drop", "[N|KEY]")
@@ -144,159 +186,242 @@ def _drop(session: Session, which: str) -> Output:
         raise UsageError(
             f"event {at} is a {type(event).__name__}; only what came from outside can be dropped"
         )
-    with _forking(session, at) as forking:
-        forking.drop(event)
-        yield from _forked(session, forking, f"drop {at}", at)
+    return _changed(session, session.run.route, at, f"drop {at}", lambda f: f.run.drop(event))
+
+
+def _now(session: Session) -> tuple[Route, int]:
+    """Return where a change takes place: here, or in a run that is still open if this is the end of one that is over."""
+    run, cut = session.run, session.stop.position
+    if cut == len(run.current.times) and run.current.is_over:
+        for step in _open_steps(session):
+            return step.route, len(step.history.times)
+    return run.route, cut
+
+
+def _send(session: Session, noun: str, rest: str) -> Output:
+    """Send to this run; at the end of the tree, to the run that waits for it."""
+    found = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL)
+    if found is None:
+        raise UsageError(f"write it like a call: {noun} approved(...)")
+    name, (route, cut), top = found[1], _now(session), session.run.root
+    if cut == len(top.at(route).times):
+        kind = SignalWait if noun == "signal" else UpdateWait
+        waiting = (each for each in _open_steps(session) if isinstance(each.wait, kind))
+        route = next((each.route for each in waiting if each.name == name), route)
+        cut = len(top.at(route).times)
+    trace = top.at(route).trace
+    at = session.focus if route == session.run.route else len(trace.stops) - 1
+    payload = trace.look(at, lambda scope: trace.code.payload(name, found[2] or "", scope, noun))
+
+    def send(forking: Forking) -> None:
+        (forking.run.mail if noun == "signal" else forking.run.requests).append((name, payload))
+
+    lines = [*_changed(session, route, cut, f"{noun} {rest}", send)]
+    target = dict(session.run.root.tree()).get(route, session.run.current)
+    if (name, payload) in (*target.newest.mail, *target.newest.requests):
+        yield Line(f"the code has not taken the {noun}; see `mailbox`", "note")
+    elif noun == "update":
+        for event in target.trace.events[cut:]:
+            if isinstance(event, h.UpdateAnswered) and event.value == payload:
+                yield (
+                    f"the update is answered: {short(event.answer, 200)}"
+                    if event.ok
+                    else Line(
+                        f"the update is rejected: {error_line(as_error(event.answer))}", "error"
+                    )
+                )
+                break
+    yield from lines
 
 
 @command("signal", "NAME(ARGUMENTS)")
 def _signal(session: Session, rest: str) -> Output:
-    """Fork in which a signal arrives now."""
-    found, code, cut = (
-        re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL),
-        session.trace.code,
-        _now(session),
-    )
-    if found is None:
-        raise UsageError("write a signal like a call: signal approved(...)")
-    payload = session.trace.look(
-        session.focus, lambda scope: code.payload(found[1], found[2] or "", scope)
-    )
-    with _forking(session, cut) as forking:
-        forking.mail.append((found[1], payload))
-        yield from _forked(session, forking, f"signal {rest}", cut)
-    if session.run.current.mail:
-        yield Line("the code has not taken the signal; see `mailbox`", "note")
+    """Send a signal now, to this run or to the child that waits for it."""
+    return _send(session, "signal", rest)
 
 
-@command("advance", "SPAN")
+@command("update", "NAME(ARGUMENTS)")
+def _update(session: Session, rest: str) -> Output:
+    """Send an update now, and show its answer."""
+    return _send(session, "update", rest)
+
+
+@command("cancel")
+def _cancel(session: Session, _: str) -> Output:
+    """Cancel this run now: its code meets `Cancelled`, and its steps are compensated."""
+    event = h.CancelRequested(BY_USER)
+    return _changed(session, *_now(session), "cancel", lambda forking: forking.run.add(event))
+
+
+@command("advance", "[SPAN]")
 def _advance(session: Session, span: str) -> Output:
-    """Fork in which no answer and no signal comes for so long (`3d`, `90m`), so that timers fire."""
+    """Let time pass (`3d`, `90m`) without answers and signals, so that timers fire; alone, up to the next timer."""
     try:
-        millis = millis_of(parse_span(span))
+        millis = millis_of(parse_span(span)) if span else None
     except (ValueError, OverflowError):
         raise UsageError(f"a span is written like 3d or 1h30m, not `{span}`") from None
-    with _forking(session, _now(session)) as forking:
-        forking.advance(millis)
-        yield from _forked(session, forking, f"advance {span}", _now(session))
+    return _changed(session, *_now(session), f"advance {span}", lambda f: f.advance(millis))
 
 
 @command("crash")
 def _crash(session: Session, _: str) -> Output:
-    """Fork in which the owner dies now: running attempts are lost, and another node replays."""
-    with _forking(session, _now(session)) as forking:
-        yield f"attempts that are lost: {', '.join(forking.crash()) or 'none'}"
-        yield from _forked(session, forking, "crash", _now(session))
-
-
-def _now(session: Session) -> int:
-    return session.stop.position
+    """Let the owner die now: running attempts are lost, and another node replays."""
+    lost: list[str] = []
+    lines = [*_changed(session, *_now(session), "crash", lambda f: lost.extend(f.run.crash()))]
+    yield f"attempts that are lost: {', '.join(lost) or 'none'}"
+    yield from lines
 
 
 # ------------------------------------------------------------------ past the recorded end
-def _open_steps(history: History, name: str | None = None) -> list[Wait]:
-    trace = history.trace
+def _open_steps(session: Session) -> list[Open]:
+    """Return what the tree waits for; first what this run and its children wait for."""
+    run = session.run
+    return sorted(open_steps(run.root), key=lambda each: each.route[: len(run.route)] != run.route)
+
+
+def _named(session: Session, name: str | None) -> list[Open]:
     return [
-        wait
-        for path, wait in trace.waits.items()
-        if isinstance(wait, ComputeWait | ChildWait | CallbackWait)
-        and (not name or name in (path, path.rpartition("/")[2], trace.name_of(path)))
+        each
+        for each in _open_steps(session)
+        if (each.takes_answer or (name and each.wait.path in each.history.children))
+        and (
+            not name
+            or name == each.name
+            or "/".join(("", *each.route, each.wait.path)).endswith(f"/{name}")
+        )
     ]
 
 
-def _open_step(session: Session, name: str | None) -> Wait:
-    found = _open_steps(session.run.current, name)
+def _open_step(session: Session, name: str | None) -> Open:
+    found = _named(session, name)
     if not found:
-        known = ", ".join(wait.path for wait in _open_steps(session.run.current)) or "none"
+        known = ", ".join(each.wait.path for each in _named(session, None)) or "none"
         raise UsageError(
             f"no such step is open at the end of this history (open: {known}); `edit` changes the past"
         )
     return found[0]
 
 
-def _answered(session: Session, path: str, outcome: Outcome, change: str) -> Output:
-    cut = session.trace.stops[-1].position
-    with _forking(session, cut) as forking:
-        forking.answer(forking.replay.waits[path], outcome, once=True)
-        yield from _forked(session, forking, change, cut, extends=True)
+def _answering(step: Open, outcome: Outcome) -> Callable[[Forking], None]:
+    path = step.wait.path
+    return lambda forking: forking.run.answer(forking.run.replay.waits[path], outcome, once=True)
+
+
+def _end_of(step: Open) -> tuple[Route, int]:
+    return step.route, step.history.trace.stops[-1].position
 
 
 @command("answer", "[KEY] result = EXPR | fails ERROR")
 def _answer(session: Session, rest: str) -> Output:
     """Answer one attempt of a step that is open at the end; without a key, the first."""
     which, fails, text = _split("answer KEY", rest)
-    wait = _open_step(session, which)
-    return _answered(session, wait.path, _outcome(session, wait, fails, text), f"answer {rest}")
+    step = _open_step(session, which)
+    outcome = _outcome(step.history.trace, step.wait, fails, text)
+    return _changed(session, *_end_of(step), f"answer {rest}", _answering(step, outcome))
 
 
-@command("mock", "ACTIVITY returns EXPR | fails ERROR")
+@command("mock", "ACTIVITY returns EXPR | fails ERROR | real")
 def _mock(session: Session, rest: str) -> Output:
-    """Answer an open call of an activity, and each later one that has no recorded answer."""
+    """Answer each call of an activity or child that has no recorded answer. `real` asks once, and then calls it."""
+    if found := re.fullmatch(r"(\S+)\s+real", rest):
+        return _ask_for_all(session, found[1])
     which, fails, text = _split("mock ACTIVITY", rest)
-    wait, cut = _activity(session, which), session.trace.stops[-1].position
-    with _forking(session, cut) as forking:
-        forking.mocks[wait.effect.call.activity] = _outcome(session, wait, fails, text)
-        yield from _forked(session, forking, f"mock {rest}", cut, extends=True)
+    steps = [each for each in _named(session, which) if not isinstance(each.wait, CallbackWait)]
+    if steps:
+        step, trace = steps[0], steps[0].history.trace
+        name, code, where = step.name, trace.code, _end_of(step)
+        look = partial(trace.look, trace.asked[step.wait.path][0])
+    else:
+        name, code, where = which or "", _caller_of(session, which or ""), _last(session)
+        look = partial(_outside, code)
+    mock = look(lambda scope: _error(code, text, scope) if fails else code.mock(name, text, scope))
+    session.real.discard(name)
+    return _changed(session, *where, f"mock {rest}", lambda f: f.mocks.update({name: mock}))
 
 
-def _activity(session: Session, which: str | None) -> ComputeWait:
-    wait = _open_step(session, which)
-    if not isinstance(wait, ComputeWait):
-        raise UsageError(f"`{wait.path}` is no activity; give it an `answer`")
-    return wait
+def _outside(code: Code, look: Callable[[Any], object]) -> object:
+    return look(code.outside())
+
+
+def _last(session: Session) -> tuple[Route, int]:
+    return next(map(_end_of, _open_steps(session)), (session.run.route, len(session.trace.events)))
+
+
+def _caller_of(session: Session, name: str) -> Code:
+    """Return a workflow that can call an activity or child which no open step asks for."""
+    draft = session.sources.draft
+    codes = [
+        *(each.trace.code for _, each in session.run.root.tree()),
+        *(draft.codes if draft else ()),
+    ]
+    known: dict[str, Code] = {each: code for code in reversed(codes) for each in code.mockable()}
+    if name not in known:
+        raise UsageError(
+            f"the code calls no activity or workflow `{name}`{near(name, known)}"
+            if name
+            else "no activity is open; name one"
+        )
+    return known[name]
 
 
 @command("real", "[KEY]")
 def _real(session: Session, which: str) -> Output:
     """Call the activity of an open step in this process, once you say `yes`. Its idempotency key is the fork's own."""
-    wait = _activity(session, which)
-    if wait.effect.call.function is None or wait.effect.call.unbound:
-        session.sources.activity(wait.effect.call.activity)
-    session.unconfirmed = wait.path
-    yield Line(
-        f"this calls {describe_call(wait.call)} with all its effects; type `yes` to do it", "note"
-    )
+    step = _open_step(session, which)
+    if not isinstance(step.wait, ComputeWait):
+        raise UsageError(f"`{step.wait.path}` is no activity; give it an `answer`")
+    function_of(session, step.wait)
+
+    def confirmed() -> Output:
+        outcome = yield from call(session, step)
+        change = f"real {step.wait.path}"
+        yield from _changed(session, *_end_of(step), change, _answering(step, outcome))
+
+    session.unconfirmed = confirmed
+    called = describe_call(step.wait.call)
+    yield Line(f"this calls {called} with all its effects; type `yes` to do it", "note")
+
+
+def _ask_for_all(session: Session, name: str) -> Output:
+    waits = [each.wait for each in _named(session, name) if isinstance(each.wait, ComputeWait)]
+    if waits:
+        function_of(session, waits[0])
+        name = waits[0].effect.call.activity
+    else:
+        session.sources.activity(name)
+    where = _last(session)
+
+    def confirmed() -> Output:
+        session.real.add(name)
+        return _changed(session, *where, f"mock {name} real", lambda f: f.mocks.pop(name, None))
+
+    session.unconfirmed = confirmed
+    yield Line(f"each call of {name} will have all its effects; type `yes` to allow that", "note")
+
+
+def call_allowed(session: Session) -> Output:
+    """Call the open activities that `mock ... real` has allowed."""
+    while step := next(
+        (
+            each
+            for each in _open_steps(session)
+            if isinstance(each.wait, ComputeWait)
+            and each.name in session.real
+            and each.wait.attempt <= FAILURES_MAX
+        ),
+        None,
+    ):
+        outcome = yield from call(session, step)
+        _change(session, *_end_of(step), f"real {step.wait.path}", _answering(step, outcome))
 
 
 @command("yes")
 def _yes(session: Session, _: str) -> Output:
-    """Confirm the `real` just before."""
-    path, session.unconfirmed = session.unconfirmed, ""
-    if not path:
+    """Confirm the `real` or `deploy` just before."""
+    confirmed, session.unconfirmed = session.unconfirmed, None
+    if confirmed is None:
         raise UsageError("there is nothing to confirm")
-    wait, run = _activity(session, path), session.run
-    call = wait.effect.call
-    function = (None if call.unbound else call.function) or session.sources.activity(call.activity)
-    fork = run.current.name if run.current.parent else run.next_name
-    # Never the key of the real run, also not one that the step chooses itself.
-    own_id = run.ids.setdefault(fork, f"{run.view.run_id}-fork-{secrets.token_hex(4)}")
-    context = ActivityContext(RunId(own_id), 0, path, wait.attempt, Epoch(0))
-    context.memory.settle = _not_kept
-    yield f"calling {call.activity} with the idempotency key {context.idempotency_key}"
-    variables = copy_context()
-    variables.run(attempt_context.set, context)
-    outcome: Outcome
-    try:
-        result = variables.run(function, *deepcopy(call.args), **deepcopy(dict(call.kwargs)))
-        if inspect.iscoroutine(result):
-            result = variables.run(asyncio.run, result)
-        definition = session.trace.code.definition
-        outcome = Loader(Registry()).checked_result(
-            definition, call.activity, pack_result(wait.effect, result)
-        )
-    except Exception as error:
-        yield Line(
-            str(error) if isinstance(error, RaftoralError) else traceback.format_exc().rstrip(),
-            "error",
-        )
-        outcome = as_error(raised(error, call.errors))
-    yield from _answered(session, path, outcome, f"real {path}")
-
-
-def _not_kept(_part: str, _value: Any) -> Future[None]:
-    done: Future[None] = Future()
-    done.set_result(None)
-    return done
+    return confirmed()
 
 
 # ------------------------------------------------------------------ the tree
@@ -305,7 +430,7 @@ def _forks(session: Session, _: str) -> Output:
     """Show the tree of forks."""
 
     def below(history: History, indent: str) -> Output:
-        last = history.trace.events[-1]
+        last = history.newest.trace.events[-1]
         state = (
             "diverges"
             if history.trace.problem
@@ -313,7 +438,7 @@ def _forks(session: Session, _: str) -> Output:
             if isinstance(last, h.RunEnded)
             else "open"
         )
-        mark = ">" if history is session.run.current else " "
+        mark = ">" if history is session.run.root else " "
         yield f"{mark} {indent}{history.name} ({len(history.times)} events, {state})  {history.change}"
         for each in session.run.histories:
             if each.parent is history:
@@ -328,5 +453,5 @@ def _fork(session: Session, name: str) -> Output:
     known = {each.name: each for each in session.run.histories}
     if name not in known:
         raise UsageError(f"there is no fork `{name}`{near(name, known) or '; `forks` lists them'}")
-    session.switch(known[name], session.at)
+    session.switch(known[name], session.at, session.run.route)
     yield from words.stopped(session)

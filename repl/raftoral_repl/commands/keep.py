@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import re
 import shlex
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftoral.errors import UsageError
-from raftoral.runtime.history.rhx import exported, write_rhx
+from raftoral.errors import ResultExpired, UnknownRun, UsageError
+from raftoral.runtime.history.rhx import exported, with_children, write_rhx
 from raftoral_repl import words
 from raftoral_repl.breakpoints import line_of, stops_at
 from raftoral_repl.commands.table import Unexpected, command, number
-from raftoral_repl.recording import test_of
+from raftoral_repl.recording import test_of, untested
 from raftoral_repl.redacting import redacted
 
 if TYPE_CHECKING:
+    from raftoral.runtime.views import HistoryView
     from raftoral_repl.commands.table import Output
     from raftoral_repl.session import Session
 
@@ -43,18 +46,27 @@ def _record_test(session: Session, rest: str) -> Output:
         raise UsageError(
             'write: record-test "a title in quotes" FILE, with a file in the language of the run'
         )
-    text = test_of(session.run.current, title, Path(files[0]) if files else None)
+    text = test_of(session.run.root, title, Path(files[0]) if files else None)
     if files:
+        draft, was_saved = session.sources.draft, session.is_saved
         _write(files[0], text.encode(), "ab")
+        if draft and session.is_saved and not was_saved and draft.path.endswith(".rwf"):
+            draft.load()  # Only a test is new, so the run stays as it is.
     yield words.Line(text.strip(), "source")
     yield words.Line(
         f"this test passes{''.join(f'; it is added to {each}' for each in files)}", "note"
     )
+    if files and files[0].endswith(".rwf") and (ways := untested(files[0])):
+        more = f" and {len(ways) - 3} more" * (len(ways) > 3)
+        yield words.Line(f"no test reaches {', '.join(ways[:3])}{more}", "note")
 
 
 @command("export", "FILE.rhx [--redact FIELD,...]")
 def _export(session: Session, rest: str) -> Output:
-    """Write this history to a file. Redacted fields, inputs and steps get made-up values, and it still replays."""
+    """Write this history and those of its children to a file.
+
+    Redacted fields, inputs and steps get made-up values, and it still replays; children are left out then.
+    """
     file, option, names = (part.strip() for part in rest.partition("--redact"))
     if not file.endswith(".rhx") or (option and not names):
         raise UsageError("write: export FILE.rhx, or export FILE.rhx --redact card,email")
@@ -67,8 +79,25 @@ def _export(session: Session, rest: str) -> Output:
         if view.events != session.run.view.events:
             raise UsageError("this run is encrypted, and its fork would not be; add --redact FIELD")
         view = session.run.view
+    if not names:
+        view = with_children(view, partial(_exported_child, session))
     _write(file, write_rhx(view))
-    yield f"{len(events):,} events written to {file}"
+    below = len(getattr(view, "below", ()))
+    yield f"{len(events):,} events written to {file}" + f", with {below:,} more runs" * bool(below)
+
+
+def _exported_child(session: Session, run_id: str) -> HistoryView | None:
+    """Return a child as the cluster or the export has it, so that an encrypted one stays so; of a fork, its own."""
+    run = session.run
+    if run.root.parent is None and not run.root.is_local:
+        with suppress(UnknownRun, ResultExpired):
+            if run.attached:
+                return session.sources.cluster.history(run_id)
+        return next((one for one in getattr(run.view, "below", ()) if one.run_id == run_id), None)
+    for _, each in run.root.tree():
+        if each.trace.run_id == run_id and each is each.newest:
+            return exported(run_id, each.trace.code.definition, each.trace.history, each.times)
+    return None
 
 
 @command("script save", "FILE")
@@ -81,11 +110,9 @@ def _script(session: Session, file: str) -> Output:
 @command("expect", "EXPR")
 def _expect(session: Session, text: str) -> Output:
     """Fail the script unless an expression is true here."""
-    code = session.trace.code
-    if session.trace.look(
-        session.focus, lambda scope: code.evaluate(text, scope).value is not True
-    ):
-        variables = session.trace.stops[session.focus].variables
+    code = session.code
+    if session.look(lambda scope: code.evaluate(text, scope).value is not True):
+        variables = session.trace.stops[session.focus].variables if session.opened else {}
         seen = "".join(
             f"; {name} = {variables[name]}"
             for name in re.findall(r"\w+", text)

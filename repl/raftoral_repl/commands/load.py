@@ -11,27 +11,52 @@ from raftoral.errors import InvalidInput, UsageError
 from raftoral.runtime.views import Status
 from raftoral_repl import words
 from raftoral_repl.commands.table import command, number
+from raftoral_repl.history import steps_of
 from raftoral_repl.opening import Cluster
 from raftoral_repl.trace import Trace
 
 if TYPE_CHECKING:
     from raftoral_repl.commands.table import Output
+    from raftoral_repl.history import Route
     from raftoral_repl.session import Session
 
 FOLLOW_EVERY_S: Final = 0.3
 
 
-@command("open", "FILE|RUN [on CODE]")
+@command("open", 'FILE|RUN [on CODE] | KEY | "TITLE"')
 def _open(session: Session, rest: str) -> Output:
-    """Open an exported history, a test of a `.rwf` file, or a run of the cluster."""
-    target, _, on = rest.partition(" on ")
-    session.open(target, on or None)
+    """Open a `.rwf` or `.py` file, an export, a run of the cluster, the child of a step, or a test by its title."""
+    if len(rest) > 1 and rest[0] == rest[-1] == '"':
+        if not session.draft.path.endswith(".rwf"):
+            raise UsageError("only a `.rwf` file has tests that can be opened")
+        session.open_draft(rest[1:-1])
+    elif (found := _child_named(session, rest)) is not None:
+        session.child(*found)
+        session.enter((*found[0], found[1]))
+        yield from words.stopped(session)
+        return
+    else:
+        target, _, on = rest.partition(" on ")
+        session.open(target, on or None)
     yield from words.opened(session)
+
+
+def _child_named(session: Session, name: str) -> tuple[Route, str] | None:
+    """Return the parent and step of a child, by its key, path or id; those of the current run come first."""
+    if session.opened is None:
+        return None
+    run = session.run
+    for route, history in (*run.current.tree(run.route), *run.root.tree()):
+        for path, at in history.trace.requests.items():
+            event: Any = history.trace.events[history.trace.stops[at].position]
+            if name == event.id or "/".join(("", *steps_of(route), path)).endswith(f"/{name}"):
+                return route, path
+    return None
 
 
 @command("attach", "URL [RUN]")
 def _attach(session: Session, rest: str) -> Output:
-    """Ask another node from now on. The debugger only reads from a cluster."""
+    """Ask another node from now on."""
     url, _, run = rest.partition(" ")
     cluster = Cluster(url)
     try:
@@ -68,7 +93,7 @@ def _runs(session: Session, rest: str) -> Output:
 @command("follow")
 def _follow(session: Session, _: str) -> Output:
     """Print the events of a live run as they come, until it ends or you press Ctrl-C."""
-    if not session.run.attached or session.run.current.parent:
+    if not session.run.attached or session.run.root.parent or session.run.route:
         raise UsageError("only the recorded history of a run on a cluster can grow")
     while session.is_live:
         before = session.run.view.events
@@ -85,7 +110,7 @@ def _follow(session: Session, _: str) -> Output:
 @command("replay", "vN|FILE")
 def _replay(session: Session, on: str) -> Output:
     """Replay this history on another version or file, in a fork. It stops where the code does not follow."""
-    old = session.run.current
+    old = session.run.root
     trace = Trace(session.sources.code(session.run.view, on), old.trace.run_id, old.trace.history)
     new = replace(old, name=session.run.next_name, trace=trace, parent=old, change=f"replay {on}")
     session.switch(new, len(trace.stops) - 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import closing
 from difflib import unified_diff
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UsageError
 from raftoral.replay import history as h
@@ -18,6 +18,7 @@ from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.move import stop_of
 from raftoral_repl.commands.table import command, number
+from raftoral_repl.history import NEXT
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from raftoral.lang.inspecting import Typed
     from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
+    from raftoral_repl.history import History, Route
     from raftoral_repl.session import Session
 
 AROUND: Final = 20
@@ -44,17 +46,15 @@ def _vars(session: Session, _: str) -> Output:
 @command("print p", "EXPR")
 def _print(session: Session, text: str) -> Output:
     """Show the value of an expression, in the language of the run."""
-    code = session.trace.code
-    yield session.trace.look(session.focus, lambda scope: code.text(code.evaluate(text, scope)))
+    code = session.code
+    yield session.look(lambda scope: code.text(code.evaluate(text, scope)))
 
 
 @command("pp", "EXPR")
 def _pp(session: Session, text: str) -> Output:
     """Show a large value with a line for each of its parts."""
-    code = session.trace.code
-    yield from session.trace.look(
-        session.focus, lambda scope: [*_tree(code, text, code.evaluate(text, scope), "")]
-    )
+    code = session.code
+    yield from session.look(lambda scope: [*_tree(code, text, code.evaluate(text, scope), "")])
 
 
 def _tree(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
@@ -67,8 +67,8 @@ def _tree(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
 @command("whatis", "EXPR")
 def _whatis(session: Session, text: str) -> Output:
     """Show the type of an expression."""
-    code = session.trace.code
-    yield session.trace.look(session.focus, lambda scope: code.type_of(code.evaluate(text, scope)))
+    code = session.code
+    yield session.look(lambda scope: code.type_of(code.evaluate(text, scope)))
 
 
 @command("display", "[EXPR]")
@@ -106,6 +106,37 @@ def _where(session: Session, _: str) -> Output:
     for count, at in enumerate(session.frames()):
         stop = session.trace.stops[at]
         yield f"{'>' if at == session.focus else ' '} {count} {words.place(stop)}: {words.statement(session.trace, stop)}"
+    run = session.run
+    for depth, path in reversed([*enumerate(run.route)]):
+        if path != NEXT:
+            above = run.root.at(run.route[:depth]).trace
+            stop = above.stops[above.requests[path]]
+            yield f"  called at {words.place(stop)}: {words.statement(above, stop)}"
+
+
+@command("children")
+def _children(session: Session, _: str) -> Output:
+    """Show the run and its children as a tree; `open` takes the name of a step."""
+    run = session.run
+
+    def below(route: Route, history: History, label: str, indent: str) -> Output:
+        last = history.trace.events[-1]
+        state = describe(last).removeprefix("RunEnded ") if history.is_over else "running"
+        yield f"{'>' if route == run.route else ' '} {indent}{label}  {history.trace.code.definition}  {state}"
+        for path, at in history.trace.requests.items():
+            if path in history.children:
+                yield from below((*route, path), history.children[path], path, f"{indent}  ")
+                continue
+            asked: Any = history.trace.events[history.trace.stops[at].position]
+            ends = (
+                e for e in history.trace.events if isinstance(e, h.ChildEnded) and e.path == path
+            )
+            state = next(("completed" if each.ok else "failed" for each in ends), "no end")
+            yield f"  {indent}  {path}  {asked.name}  {state} ({'not fetched' if run.attached else 'not here'})"
+        if NEXT in history.children:
+            yield from below((*route, NEXT), history.children[NEXT], label, indent)
+
+    return below((), run.root, run.root.name if run.root.is_local else run.view.run_id, "")
 
 
 @command("history", "[all|/TEXT|KEY|event:KIND]")
@@ -166,7 +197,10 @@ def _mailbox(session: Session, _: str) -> Output:
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.SignalReceived | h.UpdateAnswered)
     ]
-    found += [f"never taken: {name} {short(payload)}" for name, payload in history.mail]
+    found += [
+        f"never taken: {name} {short(payload)}"
+        for name, payload in (*history.mail, *history.requests)
+    ]
     yield from found or ["the code takes no more signals or updates in this history"]
 
 
@@ -215,12 +249,12 @@ def _diff(session: Session, rest: str) -> Output:
     """
     run, names = session.run, rest.split()
     histories = {each.name: each for each in run.histories}
-    if not names and run.current.parent is not None:
-        names = [run.current.parent.name]
+    if not names and run.root.parent is not None:
+        names = [run.root.parent.name]
     if not 1 <= len(names) <= 2:
         raise UsageError("name one or two positions, histories or versions: diff 3 7")
     if all(name in histories for name in names):
-        names.append(run.current.name)
+        names.append(run.root.name)
         sides = [[describe(event) for event in histories[name].trace.events] for name in names[:2]]
     elif all(re.fullmatch(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)", name) for name in names):
         codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]

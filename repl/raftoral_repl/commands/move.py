@@ -12,6 +12,7 @@ from raftoral.values import millis_of, millis_since_epoch, parse_span
 from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.table import command, number
+from raftoral_repl.history import NEXT
 from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
@@ -23,12 +24,12 @@ _MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
         "s",
         "rs back",
         "[N]",
-        "Go to the next statement, also in a branch or a Python function.",
+        "Go to the next statement, also in a branch, a function or a child.",
     ),
     "next": ("n", "rn", "[N]", "Go to the next statement of this frame."),
     "event": ("e", "re", "[N]", "Go to the next event of the history."),
     "continue": ("c cont", "rc", "[N]", "Go to the next breakpoint, or to the end."),
-    "finish": ("r return", "rf", "", "Go on until this branch or function is left."),
+    "finish": ("r return", "rf", "", "Go on until this branch, function or child is left."),
     "until": (
         "",
         "ru",
@@ -46,7 +47,7 @@ def is_move(line: str) -> bool:
 def _moving(how: Move, direction: int) -> Handler:
     def run(session: Session, rest: str) -> Output:
         given = number(rest, "a line" if how == "until" else "a count") if rest else 0
-        before = session.trace.stops[session.focus]
+        before, trace = session.trace.stops[session.focus], session.run.current
         if direction > 0 and session.is_live and (how == "continue" or session.stop.kind == "end"):
             try:
                 if (view := session.news()) is not None:
@@ -54,12 +55,12 @@ def _moving(how: Move, direction: int) -> Handler:
             except RaftoralError as error:
                 yield Line(f"{error}; this is the history as it was read before", "error")
         for _ in range(1 if how == "until" else given or 1):
-            start = session.at
+            start = session.run.route, session.at
             session.move(how, direction, given)
-            if session.at == start or (session.hit and how != "continue"):
+            if (session.run.route, session.at) == start or (session.hit and how != "continue"):
                 break
-        yield from words.stopped(session, before)
-        if direction < 0 and session.at <= 1:
+        yield from words.stopped(session, before if session.run.current is trace else None)
+        if direction < 0 and session.at <= 1 and not session.run.route:
             yield Line("this is the start", "note")
 
     return run
@@ -74,7 +75,7 @@ for _how, (_, _short, _usage, _) in _MOVES.items():
 @command("run restart")
 def _run(session: Session, _: str) -> Output:
     """Go from the start to the first breakpoint."""
-    session.go(0)
+    session.enter((), 0)
     session.move("continue", 1)
     yield from words.stopped(session)
 
@@ -82,7 +83,7 @@ def _run(session: Session, _: str) -> Output:
 @command("reverse-run")
 def _reverse_run(session: Session, _: str) -> Output:
     """Go from the end to the last breakpoint."""
-    session.go(len(session.trace.stops) - 1)
+    session.enter((), len(session.run.root.trace.stops) - 1)
     session.move("continue", -1)
     yield from words.stopped(session)
 
@@ -90,12 +91,34 @@ def _reverse_run(session: Session, _: str) -> Output:
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
 def _goto(session: Session, target: str) -> Output:
     """Go to an event by its number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of the failure."""
-    before = session.stop
+    before, inside = session.stop, session.run.current
     if target[0] == "'" and target[1:] in session.run.marks:
-        session.switch(*session.run.marks[target[1:]])
+        history, route, at = session.run.marks[target[1:]]
+        session.switch(history, at, route)
+    elif target == "cause":
+        yield from _to_cause(session)
     else:
         session.go(stop_of(session, target))
-    yield from words.stopped(session, before)
+    yield from words.stopped(session, before if session.run.current is inside else None)
+
+
+def _to_cause(session: Session) -> Output:
+    """Go to the error that ended the run, and down through the children that it came from."""
+    run = session.run
+    if not session.failed_child():
+        parked = (route for route, each in run.current.tree(run.route) if each.trace.bugs)
+        newest = next(route for route, each in run.root.tree() if each is run.current.newest)
+        session.enter(
+            newest if run.current.newest.trace.cause else next(parked, run.route), session.at
+        )
+        session.go(stop_of(session, "cause"))
+    while path := session.failed_child():
+        try:
+            child = session.child(run.route, path).newest
+        except RaftoralError as error:
+            yield Line(str(error), "note")
+            return
+        session.enter(next(route for route, each in run.root.tree() if each is child))
 
 
 def stop_of(session: Session, target: str) -> int:
@@ -111,8 +134,8 @@ def stop_of(session: Session, target: str) -> int:
     if target in ("start", "end"):
         return by_event[0 if target == "start" else -1]
     if target.startswith("'"):
-        marked, at = session.run.marks.get(target[1:], (None, 0))
-        if marked is not history:
+        marked, route, at = session.run.marks.get(target[1:], (None, (), 0))
+        if marked is not session.run.root or route != session.run.route:
             raise UsageError(f"this history has no mark `{target[1:]}`; `info` lists the marks")
         return at
     if target.isdecimal():
@@ -137,7 +160,7 @@ def _moment(text: str, start: int) -> int | None:
 @command("mark", "NAME")
 def _mark(session: Session, name: str) -> Output:
     """Give this stop a name, for `goto 'NAME` and `diff`."""
-    session.run.marks[name] = session.run.current, session.at
+    session.run.marks[name] = session.run.root, session.run.route, session.at
     yield f"`goto '{name}` comes back here"
 
 
@@ -153,19 +176,30 @@ def _frame(session: Session, which: str) -> Output:
 
 @command("up u")
 def _up(session: Session, _: str) -> Output:
-    """Look at the frame around this one."""
-    if (caller := session.trace.stops[session.focus].caller) < 0:
+    """Look at the frame around this one, or go to the call of this child."""
+    route = session.run.route
+    while route[-1:] == (NEXT,):
+        route = route[:-1]
+    if (caller := session.trace.stops[session.focus].caller) >= 0:
+        session.focus = caller
+    elif route:
+        above = session.run.root.at(route[:-1]).trace
+        session.enter(route[:-1], above.stops[above.requests[route[-1]]].statement)
+    else:
         raise UsageError("this is the outermost frame")
-    session.focus = caller
     yield from words.stopped(session)
 
 
 @command("down d")
 def _down(session: Session, _: str) -> Output:
-    """Look at the frame inside of this one."""
+    """Look at the frame inside of this one, or go to the child of this statement."""
     stops = session.trace.stops
     inner = [at for at in session.frames() if stops[at].frame.parent is stops[session.focus].frame]
-    if not inner:
+    if inner:
+        session.focus = inner[0]
+    elif path := session.trace.calls.get(stops[session.focus].statement):
+        session.child(session.run.route, path)
+        session.enter((*session.run.route, path))
+    else:
         raise UsageError("this is the innermost frame")
-    session.focus = inner[0]
     yield from words.stopped(session)

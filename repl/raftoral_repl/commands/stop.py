@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def _listed(session: Session, which: int) -> str:
     each = session.breakpoints[which]
-    count = len(each.hits(session.trace))
+    count = sum(len(each.hits(one.trace)) for _, one in session.run.root.tree())
     state = (
         f"{count:,} {'hit' if count == 1 else 'hits'} in this history"
         if each.enabled
@@ -31,9 +31,9 @@ def _add(session: Session, rest: str, *, once: bool) -> Output:
     yield _listed(session, session.add(Breakpoint("break", place, "".join(condition), once)))
 
 
-@command("break b", "[[FILE:]LINE|KEY|ACTIVITY|event:KIND [if EXPR]]")
+@command("break b", "[[FILE:]LINE|FUNCTION|KEY|ACTIVITY|event:KIND [if EXPR]]")
 def _break(session: Session, rest: str) -> Output:
-    """Stop at a line, or at the events of a step, an activity or a kind. Alone it lists the breakpoints."""
+    """Stop at a line, in a function, or at the events of a step, an activity or a kind. Alone it lists the breakpoints."""
     return _add(session, rest, once=False) if rest else _info(session, "")
 
 
@@ -59,8 +59,8 @@ def _catch(session: Session, name: str) -> Output:
 def _info(session: Session, _: str) -> Output:
     """List breakpoints and marks."""
     yield from [_listed(session, each) for each in session.breakpoints] or ["no breakpoints"]
-    for name, (history, at) in session.run.marks.items():
-        yield f"mark {name}: {words.place(history.trace.stops[at])} of {history.name}"
+    for name, (history, route, at) in session.run.marks.items():
+        yield f"mark {name}: {words.place(history.at(route).trace.stops[at])} of {history.name}"
 
 
 def _chosen(session: Session, rest: str) -> list[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from functools import cache
 from pathlib import Path
@@ -32,6 +33,9 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
     from raftoral_repl.words import Line
 
+WATCH_S: Final = 0.1
+"""How often a prompt looks whether the file was saved."""
+
 # The terminal's own sixteen colours, so that light and dark themes both work. No meaning is in a colour alone.
 STYLE: Final = Style.from_dict(
     {
@@ -45,7 +49,10 @@ STYLE: Final = Style.from_dict(
 
 def lexer_of(session: Session) -> Lexer:
     """Return what paints the language of the open run."""
-    return _lexer(session.opened is not None and session.trace.code.definition.kind == "python")
+    if session.opened is None:
+        draft = session.sources.draft
+        return _lexer(draft is not None and draft.path.endswith(".py"))
+    return _lexer(session.trace.code.definition.kind == "python")
 
 
 @cache
@@ -105,6 +112,7 @@ class LineMode:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self._begun = Document()
         self._prompt: PromptSession[str] = PromptSession(
             history=typed_lines(),
             completer=Suggestions(session),
@@ -118,7 +126,20 @@ class LineMode:
         )
 
     def read(self) -> str:
-        return self._prompt.prompt(self._session.prompt)
+        begun, self._begun = self._begun, Document()
+        return self._prompt.prompt(self._session.prompt, default=begun, pre_run=self._start_watch)
+
+    def _start_watch(self) -> None:
+        self._prompt.app.create_background_task(self._watch())
+
+    async def _watch(self) -> None:
+        """Answer the prompt with `reload` at a save; what is typed comes back in the next one."""
+        while not self._session.is_saved:  # noqa: ASYNC110 - a file has no event
+            await asyncio.sleep(WATCH_S)
+        if not self._prompt.app.is_done:
+            buffer = self._prompt.default_buffer
+            self._begun, buffer.document = buffer.document, Document("reload")
+            self._prompt.app.exit(result="reload")
 
     def write(self, line: Line) -> None:
         text = FormattedText(painted(self._session, line))

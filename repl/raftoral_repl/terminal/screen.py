@@ -41,8 +41,10 @@ from raftoral.errors import RaftoralError
 from raftoral.replay.text import visible
 from raftoral_repl import words
 from raftoral_repl.breakpoints import line_of
+from raftoral_repl.rwf import source_of
 from raftoral_repl.terminal.editor import (
     STYLE,
+    WATCH_S,
     Suggestions,
     entering,
     lexer_of,
@@ -58,7 +60,7 @@ if TYPE_CHECKING:
     from prompt_toolkit.formatted_text import StyleAndTextTuples
     from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
-    from raftoral_repl.forks import History
+    from raftoral_repl.history import History, Route
     from raftoral_repl.session import Session
 
 # Terminals send F17 for Shift-F5, and so on.
@@ -88,7 +90,10 @@ class Pane(UIControl):
         self.rows = Rows()
         self._title = title
         self.window = Window(
-            self, wrap_lines=title == "output", height=Dimension(min=1), width=Dimension(min=1)
+            self,
+            wrap_lines=title in ("output", "history"),
+            height=Dimension(min=1),
+            width=Dimension(min=1),
         )
         self.box = HSplit(
             [
@@ -130,7 +135,7 @@ class FullScreen:
         self._session = session
         self._typed: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
-        self._visited: list[tuple[History, int]] = []
+        self._visited: list[tuple[History, int, Route]] = []
         self._visit = -1
         self._bar = self._prompt = self._silence = ""
         self._shown: object = None
@@ -212,12 +217,17 @@ class FullScreen:
     def read(self) -> str:
         self._busy = False
         self._refresh()
+        idle = 0
         while True:
             try:
-                typed = self._typed.get(timeout=1)
+                typed = self._typed.get(timeout=WATCH_S)
             except Empty:
-                self._follow()
-                continue
+                idle += 1
+                if idle % round(1 / WATCH_S) == 0:
+                    self._follow()
+                if not self._session.is_saved:
+                    continue
+                typed = "reload"
             if isinstance(typed, str):
                 self.write(Line(visible(self._prompt + typed), "faint"))
                 self._busy = True
@@ -260,14 +270,17 @@ class FullScreen:
         session = self._session
         self._prompt = session.prompt
         if session.opened is not None:
-            history, here, view = session.run.current, session.stop.position, session.run.view
-            if self._visited[self._visit : self._visit + 1] != [(history, session.at)]:
+            history, here = session.run.current, session.stop.position
+            code = history.trace.code.definition
+            top = session.run.root
+            place = top, session.at, session.run.route
+            if self._visited[self._visit : self._visit + 1] != [place]:
                 self._visit += 1
-                self._visited[self._visit :] = [(history, session.at)]
+                self._visited[self._visit :] = [place]
             total, done = len(history.times), 10 * here // len(history.times)
             self._bar = visible(
-                f" {'■' * done}{'□' * (10 - done)} {here}/{total}  {view.run_id}  {view.name}@{view.version}  "
-                f"{'live' if session.is_live else history.name}  {words.instant(history.times[max(0, here - 1)])}"
+                f" {'■' * done}{'□' * (10 - done)} {here}/{total}  {'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
+                f"{'live' if session.is_live else top.name}  {words.instant(history.times[max(0, here - 1)])}"
             )
 
             def event(at: int) -> StyleAndTextTuples:
@@ -279,6 +292,11 @@ class FullScreen:
             if shown is self._shown:  # The cursor stays where the user has set a breakpoint.
                 source = source._replace(current=self._source.rows.current)
             self._source.rows, self._state.rows, self._shown = source, _state(session), shown
+        elif (draft := session.sources.draft) is not None:
+            self._bar = visible(
+                f" {draft.path}  {'has mistakes' if draft.problem else 'no run yet'}"
+            )
+            self._source.rows, self._state.rows, self._events.rows = _text(session), Rows(), Rows()
         self._app.invalidate()
 
     def _toggle(self, line: int) -> None:
@@ -387,6 +405,16 @@ def _source(session: Session) -> Rows:
         ]
 
     return Rows(len(lines), row, max(0, min(stop.line, len(lines)) - 1))
+
+
+def _text(session: Session) -> Rows:
+    """Return the file that is open without a run."""
+    try:
+        text = source_of(session.draft.path).text
+    except RaftoralError:
+        return Rows()
+    paint = _painted_file(lexer_of(session), text)
+    return Rows(text.count("\n") + 1, lambda at: [("class:faint", f" {at + 1:>3}  "), *paint(at)])
 
 
 @lru_cache(8)

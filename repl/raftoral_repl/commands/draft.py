@@ -1,0 +1,199 @@
+"""Commands for the file that is being written: run it, reload it, test it, deploy it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from raftoral.convert import from_json
+from raftoral.errors import UsageError
+from raftoral.runtime.history.rhx import exported
+from raftoral.testing.world import BEGINNING
+from raftoral_repl import words
+from raftoral_repl.commands.change import call_allowed, to_end
+from raftoral_repl.commands.table import command
+from raftoral_repl.continuing import first_event, fresh
+from raftoral_repl.forks import Forking
+from raftoral_repl.opening import Cluster, verdicts
+from raftoral_repl.reloading import reload
+from raftoral_repl.rwf import source_of
+from raftoral_repl.session import Run
+from raftoral_repl.words import Line
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from raftoral_repl.code import Code
+    from raftoral_repl.commands.table import Output
+    from raftoral_repl.session import Session
+
+_NEW: Final = re.compile(r"([\w.-]+)(?:@(\d{1,9}))?\s*(?:\((.*)\)|\s@(.+))?", re.DOTALL)
+_TAKEN: Final = re.compile(r"([\w.-]+) version (\d+) is deployed with other code")
+
+
+@command("new", "[NAME(ARGUMENTS) | NAME @FILE.json]")
+def _new(session: Session, rest: str) -> Output:
+    """Start a local run of a workflow of the file, up to its first wait. Alone it repeats the last one, with its mocks."""
+    draft, old = session.draft, session.opened
+    if draft.problem and not draft.codes:
+        raise UsageError(draft.problem)
+    if rest or session.last_new:
+        code, given = _input(session, rest or session.last_new)
+        stored = code.stored_input(given)
+    elif old is not None:  # The input of the test or run that is open.
+        started = old.root.started
+        code = draft.workflow(started.name, started.version)
+        stored = code.checked_start(started)
+    else:
+        calls = " or ".join(
+            f"new {c.call_text(c.definition.name, c.inputs())}" for c in draft.codes
+        )
+        raise UsageError(f"write: {calls}" if calls else f"{draft.path} has no workflow yet")
+    name, mocks = code.definition.name, {} if rest or old is None else old.root.mocks
+    first = replace(
+        fresh(code, code.test_id, first_event(stored, BEGINNING)), mocks=mocks, is_local=True
+    )
+    with closing(Forking(first, 1)) as forking:
+        top = replace(forking.finish(name.rpartition(".")[2], ""), parent=None)
+    view = exported(code.test_id, code.definition, top.trace.history, top.times)
+    session.opened, session.last_new = Run(view, False, [top], top), rest or session.last_new
+    if rest:
+        session.real.clear()
+    to_end(session, top)
+    if draft.problem:
+        yield Line(f"{draft.path} has mistakes; this is its last text that had none", "note")
+    yield from call_allowed(session)
+    yield from words.stopped(session)
+
+
+def _input(session: Session, text: str) -> tuple[Code, object]:
+    found = _NEW.fullmatch(text)
+    if found is None:
+        raise UsageError("write: new NAME(ARGUMENTS), or new NAME @input.json")
+    name, version, arguments, file = found.groups()
+    code = session.draft.workflow(name, int(version or 0))
+    if version and code.definition.version != int(version):
+        raise UsageError(f"{session.draft.path} has no version {version} of {name}")
+    if file:
+        return code, from_json(source_of(file.strip()).text.removeprefix("\ufeff"))
+    return code, code.arguments(arguments or "")
+
+
+@command("reload")
+def _reload(session: Session, _: str) -> Output:
+    """Read the file again, and go on at the same position. On a terminal, saving it does that."""
+    return reload(session)
+
+
+@command("tests")
+def _tests(session: Session, _: str) -> Output:
+    """Run the tests of the `.rwf` file and list them; `open "TITLE"` steps through one."""
+    path = session.draft.path
+    if not path.endswith(".rwf"):
+        raise UsageError("pytest runs the tests of Python workflows; `record-test` writes one")
+    found = verdicts(path)
+    for one in found:
+        yield f'{"ok    " if one.passed else "FAILED"} "{one.trial.title}"'
+        yield from (Line(f"  {what}", "error") for _, what in one.wrong)
+    if not found:
+        yield f"{path} has no tests; `record-test` adds one"
+
+
+# ------------------------------------------------------------------ deploy
+@dataclass
+class _Deploy:
+    """`raftoral deploy` on the saved file. It has its own process, which imports the file as the command does."""
+
+    is_deploy: ClassVar[bool] = True
+
+    session: Session
+    options: list[str]
+    renumber: tuple[str, int, int] | None = None
+    """The workflow whose version is taken, that version, and the next free one."""
+
+    def option(self, name: str, default: str) -> str:
+        words = " ".join(shlex.quote(part) for word in self.options for part in word.split("=", 1))
+        found = shlex.split(words)
+        return found[found.index(name) + 1] if name in found[:-1] else default
+
+    @property
+    def node(self) -> str:
+        return self.option("--node", self.session.sources.cluster.url)
+
+    def _run(self, *more: str) -> Generator[Line | str, None, str | None]:
+        """Yield the command's output; return None if it has worked, else that output."""
+        node = [] if self.option("--node", "") else ["--node", self.node]
+        arguments = ["deploy", self.session.draft.spec, *self.options, *node, *more]
+        done = subprocess.run(  # noqa: S603 - no shell; the user's own options
+            [sys.executable, "-m", "raftoral", *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            check=False,
+        )
+        yield from done.stdout.splitlines()
+        yield from (
+            Line(each, "error" if done.returncode else "note") for each in done.stderr.splitlines()
+        )
+        return done.stderr if done.returncode else None
+
+    def check(self) -> Output:
+        """Run all checks, and ask."""
+        session, draft = self.session, self.session.draft
+        if session.is_saved:
+            yield from reload(session)
+        failure = yield from self._run("--dry-run")
+        if failure is None and "--dry-run" not in self.options:
+            percent = self.option("--percent", "100")
+            share = f", for {percent} % of the new runs" * (percent != "100")
+            session.unconfirmed = self
+            yield Line(f"deploy {draft.path} to {self.node}{share}? type `yes` to do it", "note")
+        elif taken := _TAKEN.search(failure or ""):
+            with closing(Cluster(self.node)) as cluster:
+                free = cluster.newest_version(taken[1]) + 1
+            if draft.path.endswith(".rwf"):
+                session.unconfirmed = replace(self, renumber=(taken[1], int(taken[2]), free))
+                yield Line(
+                    f"type `yes` to write version {free} of {taken[1]} into {draft.path} and check again",
+                    "note",
+                )
+            else:
+                yield Line(
+                    f"version {free} is free; keep the old function while its version has live runs",
+                    "note",
+                )
+
+    def __call__(self) -> Output:
+        """Do what was asked about."""
+        path = Path(self.session.draft.path)
+        if self.session.is_saved:
+            raise UsageError(f"{path} has changed since it was checked; type `deploy` again")
+        if self.renumber is None:
+            yield from self._run()
+            return
+        name, old, new = self.renumber
+        head = rf"(\b(?:workflow|for)\s+{re.escape(name)}\s+version\s+){old}\b"
+        try:
+            path.write_bytes(re.sub(head.encode(), rb"\g<1>%d" % new, path.read_bytes()))
+        except OSError as error:
+            raise UsageError(f"cannot write {path}: {error.strerror}") from None
+        yield from replace(self, renumber=None).check()
+
+
+@command("deploy", "[OPTIONS]")
+def _deploy(session: Session, rest: str) -> Output:
+    """Check the saved file as `raftoral deploy` does, with its options, and deploy it once you say `yes`."""
+    if not session.may_deploy:
+        raise UsageError("`deploy` works only in `raftoral repl`; a script uses `raftoral deploy`")
+    try:
+        options = [each for each in shlex.split(rest) if each != "--confirm"]
+    except ValueError as error:
+        raise UsageError(f"the options cannot be read: {error}") from None
+    return _Deploy(session, options).check()

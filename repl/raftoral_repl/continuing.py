@@ -1,0 +1,453 @@
+"""One run of a fork: its replay, its recorded answers, and what its owner decides. `forks` drives a tree of them."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.errors import RaftoralError, UsageError
+from raftoral.ids import Millis, RunId
+from raftoral.owner.deciding import Begin, SetAside, Settle, attempted, decide
+from raftoral.replay import history as h
+from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.rules import CURRENT
+from raftoral.replay.waits import (
+    CallbackWait,
+    ChildWait,
+    ComputeWait,
+    NoteWait,
+    SignalWait,
+    TimerWait,
+    TokenWait,
+    UpdateWait,
+)
+from raftoral_repl.history import NEXT, History, Recorded
+from raftoral_repl.trace import Trace, path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from random import Random
+
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.waits import Wait
+    from raftoral.values import Value
+    from raftoral_repl.code import Code
+    from raftoral_repl.history import Outcome
+
+FAILURES_MAX: Final = 10
+"""How often a step fails in the same way before it stays open: a compensation is retried for ever."""
+DEPTH_MAX: Final = 100
+"""How many children and generations lie inside one another; a deeper child stays an open step."""
+RUNS_MAX: Final = 2_000
+
+
+@dataclass
+class Common:
+    """What the runs of one fork share."""
+
+    clock: int
+    turn: int
+    chance: Random
+    mocks: dict[str, object]
+    is_local: bool
+    runs: int = 0
+
+
+class Known(NamedTuple):
+    """Recorded answers of which the first can come next."""
+
+    queue: deque[Recorded]
+    wait: Wait | None
+    run: Continuing
+
+
+def fresh(code: Code, run_id: str, started: h.RunStarted, old: History | None = None) -> History:
+    """Return a history of one event. It keeps what ``old`` was given, for the steps that come again."""
+    one = code.definition
+    started = started._replace(name=one.name, version=one.version, meaning_hash=one.meaning_hash)
+    trace = Trace(code, RunId(run_id), [h.encode(started, floats=True)])
+    if old is None:
+        return History("", trace, [started.at], started.at, turns=[0])
+    return replace(
+        old,
+        trace=trace,
+        times=[started.at],
+        clock=started.at,
+        turns=[0],
+        unused=[*old.answers(1)],
+        children={},
+        spare={**old.spare, **old.children},
+    )
+
+
+def first_event(given: Value, at: int, parent: str = "", generation: int = 0) -> h.RunStarted:
+    """Return the start of a run, for `fresh`."""
+    return h.RunStarted("", 0, "", given, Millis(at), parent, generation, CURRENT.number)
+
+
+class Continuing:
+    """A run that goes on after its first events; ``cut_of`` says how many. It is also the `Facts` of its owner."""
+
+    def __init__(
+        self, common: Common, base: History, cut_of: Callable[[History], int], depth: int = 0
+    ) -> None:
+        cut = self._cut = cut_of(base)
+        self._common, self._base, self._depth = common, base, depth
+        self._code, self._last = base.trace.code, base.trace.events[cut - 1]
+        self._events, self._times = [*base.trace.history[:cut]], [*base.times[:cut]]
+        self._turns = [*(base.turns or range(cut))[:cut]]
+        self._recorded: defaultdict[str, deque[Recorded]] = defaultdict(deque)
+        for one in base.answers(cut):
+            is_mail = isinstance(one.event, h.SignalReceived | h.UpdateAnswered)
+            self._recorded[
+                "" if one.wait is None else _box(one.wait) if is_mail else one.wait.path
+            ].append(one)
+        self._failing: dict[str, BaseException] = {}
+        self._lost: set[tuple[str, int]] = set()
+        self._request: tuple[str, Value] | None = None
+        self.mail, self.requests = [*base.mail], [*base.requests]
+        self._asked = {
+            e.path: e for e in base.trace.events[:cut] if isinstance(e, h.ChildRequested)
+        }
+        self._spare, self.children = {**base.spare}, dict[str, Continuing]()
+        self._closed = False
+        common.runs += 1
+        for path, child in base.children.items():
+            if path in self._asked or (path == NEXT and self.is_over):
+                if path == NEXT or base.runs_again(path):
+                    self.children[path] = Continuing(common, child, cut_of, depth + 1)
+            else:
+                self._spare[path] = child
+
+    @cached_property
+    def replay(self) -> Replay:
+        """The code behind the events so far."""
+        return self._base.trace.replay(self._cut)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this generation has its last event, or too many."""
+        is_last = isinstance(self._last, h.RunEnded | h.ContinuedAsNew)
+        return is_last or len(self._events) >= 2 * h.HISTORY_EVENTS_MAX
+
+    @property
+    def _newest(self) -> Continuing:
+        return self.children[NEXT]._newest if NEXT in self.children else self  # noqa: SLF001
+
+    def tree(self) -> Iterator[Continuing]:
+        """Yield this run and all below it."""
+        yield self
+        for child in self.children.values():
+            yield from child.tree()
+
+    def close(self) -> None:
+        """Drop the generators."""
+        for each in self.tree():
+            if "replay" in vars(each):
+                each.replay.close()
+
+    def history(self) -> History:
+        """Return what has become of this run and its children."""
+        trace, common = self._base.trace, self._common
+        if self._events != trace.history:
+            trace = Trace(self._code, trace.run_id, self._events)
+        unused = (one for queue in self._recorded.values() for one in queue)
+        return History(
+            self._base.name,
+            trace,
+            self._times,
+            common.clock,
+            mail=self.mail,
+            unused=sorted(unused, key=lambda one: one[:2]),
+            mocks=common.mocks,
+            requests=self.requests,
+            children={path: child.history() for path, child in self.children.items()},
+            spare=self._spare,
+            turns=self._turns,
+            is_local=common.is_local,
+        )
+
+    # -------------------------------------------------------------- changes
+    def drop(self, event: h.Event) -> None:
+        """Forget a recorded event that lies ahead, and what came after it for the same step."""
+        for key, queue in self._recorded.items():
+            self._recorded[key] = deque(one for one in queue if one.event is not event)
+        if not isinstance(event, h.AttemptFailed) and path_of(event):
+            self._recorded.pop(path_of(event), None)
+            self._forget_child(path_of(event))
+
+    def answer(self, wait: Wait, outcome: Outcome, *, at: int = 0, once: bool = False) -> None:
+        """Give an open step its result or failure. Its retries fail too, unless it fails ``once``."""
+        self._common.clock = max(self._common.clock, at)
+        self._recorded.pop(wait.path, None)
+        ok = not isinstance(outcome, BaseException)
+        value = failure_of(outcome) if isinstance(outcome, BaseException) else outcome
+        match wait:
+            case ComputeWait():
+                if isinstance(outcome, BaseException) and not once:
+                    self._failing[wait.path] = outcome
+                self.add(attempted(wait, outcome, self))
+            case ChildWait():
+                self._forget_child(wait.path)
+                self.add(h.ChildEnded(wait.path, ok, value))
+            case CallbackWait():
+                self.add(h.CallbackEnded(wait.path, ok, value))
+            case SignalWait() if ok:
+                self.add(h.SignalReceived(wait.path, "debugger", value))
+            case NoteWait() if ok:
+                self.add(h.ValueRecorded(wait.path, type(wait.effect).__name__.lower(), value))
+            case _:
+                raise UsageError(f"`{wait.path}` cannot {'have another result' if ok else 'fail'}")
+
+    def crash(self) -> list[str]:
+        """Lose the owner; return the steps whose attempts were under way."""
+        lost = []
+        for wait in self.replay.waits.values():
+            if isinstance(wait, ComputeWait) and isinstance(decide(wait, self), Begin):
+                lost.append(wait.path)
+                if wait.effect.options.once:
+                    self._lost.add((wait.path, wait.attempt))
+                    self._recorded.pop(wait.path, None)
+                else:
+                    wait.count_lost((self.now(),))
+        return lost
+
+    # -------------------------------------------------------------- going on
+    def choices(self, *, recorded: bool) -> tuple[list[Known], list[tuple[Wait, object]]]:
+        """Return the ``recorded`` answers that can come next, and what an owner decides for the other steps."""
+        known: list[Known] = []
+        new: list[tuple[Wait, object]] = []
+        for wait in self.replay.waits.values():
+            own, mail = (self._own(wait), self._mail(wait)) if recorded else (None, None)
+            known += [Known(queue, wait, self) for queue in (own, mail) if queue]
+            is_recorded = own or (
+                mail and path_of(mail[0].event) == wait.path and _asks(mail[0].wait) == _asks(wait)
+            )
+            has_mail = (isinstance(wait, SignalWait) and self.signal(wait.effect.name)) or (
+                isinstance(wait, UpdateWait) and self.request(wait.effect.name)
+            )
+            if not is_recorded or has_mail:
+                new.append((wait, decide(wait, self)))
+        # A recorded cancellation does not overtake a step that the user has to answer.
+        is_open = any(
+            isinstance(each, Begin) and not self._recorded.get(wait.path) for wait, each in new
+        )
+        if recorded and self._recorded.get("") and not is_open:
+            known.append(Known(self._recorded[""], None, self))
+        return known, new
+
+    def _mail(self, wait: Wait) -> deque[Recorded] | None:
+        queue = self._recorded.get(_box(wait))
+        return queue if queue and self._code.accepts(wait, queue[0].event) else None
+
+    def _own(self, wait: Wait) -> deque[Recorded] | None:
+        """Return the recorded answers of a step, if the next one still holds."""
+        queue = self._recorded.get(wait.path)
+        if not queue or _asks(queue[0].wait) != _asks(wait):
+            return None
+        match queue[0].event:
+            case h.TimerStarted() if (
+                not isinstance(wait, ComputeWait) and self.now() > queue[0].time
+            ):
+                return None  # The wait begins later now, so it ends later.
+            case h.CallbackOpened() if isinstance(wait, CallbackWait):
+                queue.popleft()
+            case h.ActivityEnded(ok=False, value=failure) if as_error(failure).name == "Cancelled":
+                return queue if getattr(wait, "cancelling", False) else None
+            case h.ActivityEnded(ok=True) as event if not self._code.accepts(wait, event):
+                return None  # Its declaration has changed.
+            case _:
+                pass
+        return queue
+
+    def carry_out(self, wait: Wait, decision: object) -> bool:
+        """Do what an owner decides, if that needs neither time nor the user; return whether it was done."""
+        mocks = self._common.mocks
+        if isinstance(decision, SetAside):
+            raise UsageError(f"the signal does not fit: {decision.reason}")
+        if isinstance(decision, Settle):
+            if isinstance(decision.event, h.SignalReceived) and isinstance(wait, SignalWait):
+                self.mail.remove((wait.effect.name, decision.event.value))
+            elif isinstance(wait, UpdateWait) and self._request is None:
+                self.requests.remove(next(r for r in self.requests if r[0] == wait.effect.name))
+            self.add(decision.event)
+            return True
+        if isinstance(decision, Begin) and isinstance(wait, ComputeWait):
+            name = wait.effect.call.activity
+            if wait.path in self._failing or name in mocks:
+                outcome = self._failing.get(wait.path) or self._code.mocked(wait, mocks[name])
+                if not (isinstance(outcome, BaseException) and wait.attempt > FAILURES_MAX):
+                    self.add(attempted(wait, outcome, self))
+                    return True
+        if isinstance(wait, ChildWait):
+            last = self.children[wait.path]._newest._last if wait.path in self.children else None  # noqa: SLF001
+            if isinstance(last, h.RunEnded):
+                self.add(h.ChildEnded(wait.path, last.status == "completed", last.value))
+                return True
+            if wait.effect.name in mocks:
+                self.answer(wait, self._code.mocked(wait, mocks[wait.effect.name]))
+                return True
+        return False
+
+    def repeat(self, one: Recorded, wait: Wait | None) -> None:
+        """Use a recorded answer again."""
+        self._common.clock = max(self._common.clock, one.time)
+        event = one.event
+        match event, wait:
+            case h.UpdateAnswered(), UpdateWait():
+                # The code may answer it in another way now.
+                self._request = event.update_id, event.value
+                self.carry_out(wait, decide(wait, self))
+                self._request = None
+            case h.SignalReceived(), SignalWait():
+                self.add(event._replace(path=wait.path))
+            case h.ActivityEnded(), ComputeWait():
+                self.add(event._replace(attempts=max(event.attempts, wait.attempt)))
+            case _:
+                self.add(event)
+
+    def add(self, event: h.Event) -> None:
+        """Add an event, and those that the code yields then."""
+        self._feed(h.encode(event, floats=True))
+        self.add_yielded()
+
+    def add_yielded(self) -> None:
+        """Add the events that the code has yielded, and start or close children as they say."""
+        added = []
+        while not self.is_over and (oldest := self.replay.oldest_yielded) is not None:
+            self._feed(oldest[0])
+            added.append(self._last)
+        for event in added:
+            if isinstance(event, h.ChildRequested):
+                self._asked[event.path] = event
+                self._start_child(event)
+            elif isinstance(event, h.ChildAbandoned):
+                self._close_child(event.path)
+            elif isinstance(event, h.RunEnded | h.ContinuedAsNew):
+                for path in [*self.children]:
+                    self._close_child(path)
+                if isinstance(event, h.ContinuedAsNew):
+                    self._restart(event)
+
+    def _feed(self, data: bytes) -> None:
+        self.replay.feed(data)
+        if not h.is_beside(data):
+            self._common.turn += 1
+            self._last = h.decode(data)
+            self._events.append(data)
+            self._times.append(self._common.clock)
+            self._turns.append(self._common.turn)
+
+    # -------------------------------------------------------------- children
+    def _start_child(self, event: h.ChildRequested) -> None:
+        """Run a child here, unless it is mocked, has a recorded end, or its code is elsewhere."""
+        wait, old = self.replay.waits.get(event.path), self._spare.get(event.path)
+        if (event.name in self._common.mocks and old is None) or (wait and self._own(wait)):
+            return
+        code = self._code.sibling(event.name, event.version)
+        if code is None and old is not None and old.started.name == event.name:
+            code = old.trace.code
+        if code is None:
+            return
+        try:
+            given = code.stored_input(event.input)
+        except RaftoralError as error:
+            if wait is not None:
+                self.answer(wait, error)
+            return
+        self._start(
+            event.path, code, event.id, first_event(given, self.now(), self._base.trace.run_id)
+        )
+
+    def _restart(self, event: h.ContinuedAsNew) -> None:
+        started = self._base.started
+        if self._common.is_local or self._depth:
+            again = first_event(event.input, self.now(), started.parent, started.generation + 1)
+            self._start(NEXT, self._code, self._base.trace.run_id, again)
+
+    def _start(self, path: str, code: Code, run_id: str, started: h.RunStarted) -> None:
+        if self._depth >= DEPTH_MAX or self._common.runs >= RUNS_MAX:
+            return
+        base = fresh(code, run_id, started, self._spare.pop(path, None))
+        child = self.children[path] = Continuing(self._common, base, lambda _: 1, self._depth + 1)
+        if path == NEXT:  # What was not taken is kept.
+            child.mail, child.requests = self.mail + child.mail, self.requests + child.requests
+            self.mail, self.requests = [], []
+        child.add_yielded()
+
+    def _close_child(self, path: str) -> None:
+        if path in self.children and self._asked[path].close != "abandon":
+            self.children[path]._newest._stop(self._asked[path].close)  # noqa: SLF001
+
+    def _stop(self, policy: str) -> None:
+        if not self.is_over and not self._closed:
+            self._closed, reason = True, "its parent no longer waits for it"
+            self._recorded.pop("", None)
+            ended = h.RunEnded("terminated", ["Terminated", reason, {}])
+            self.add(h.CancelRequested(reason) if policy == "cancel" else ended)
+
+    def _forget_child(self, path: str) -> None:
+        if (child := self.children.pop(path, None)) is not None:
+            child.close()
+
+    # -------------------------------------------------------------- `Facts`
+    def now(self) -> Millis:
+        return Millis(self._common.clock)
+
+    def chance(self, below: int) -> int:
+        return self._common.chance.randrange(below)
+
+    def token(self, path: str) -> str:
+        return f"token of {path} in a fork"
+
+    def signal(self, name: str) -> tuple[str, Value] | None:
+        return next((("debugger", payload) for each, payload in self.mail if each == name), None)
+
+    def request(self, name: str) -> tuple[str, Value] | None:
+        sent = (("debugger", payload) for each, payload in self.requests if each == name)
+        return self._request or next(sent, None)
+
+    def last_beat(self, path: str) -> Millis:
+        opened = (
+            time
+            for data, time in zip(reversed(self._events), reversed(self._times), strict=True)
+            if h.is_kind(data, h.CallbackOpened) and path_of(h.decode(data)) == path
+        )
+        return Millis(next(opened)) if self._common.is_local else self.now()
+
+    def answered(self, path: str, call: bytes) -> None:
+        return None
+
+    def under_way(self, path: str) -> bool:
+        return False
+
+    def is_limited(self, wait: ComputeWait) -> bool:
+        return False
+
+    def is_permitted(self, path: str) -> bool:
+        return True
+
+    def claimed_here(self, path: str) -> bool:
+        return (path, getattr(self.replay.waits[path], "attempt", 0)) not in self._lost
+
+
+def _box(wait: Wait) -> str:
+    """Return the key of the mailbox that a step reads; no path begins with a slash."""
+    return f"/{wait.effect.name}" if isinstance(wait, SignalWait | UpdateWait) else "/"
+
+
+def _asks(wait: Wait | None) -> Any:
+    """Return what is equal for two steps if the answer to one holds for the other."""
+    match wait:
+        case ComputeWait():
+            return wait.call
+        case ChildWait():
+            return wait.effect.name, wait.effect.given
+        case SignalWait():
+            return wait.effect.name, wait.effect.within
+        case TimerWait() | NoteWait():
+            return wait.effect
+        case _:
+            return isinstance(wait, TokenWait | CallbackWait)

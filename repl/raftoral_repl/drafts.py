@@ -1,0 +1,147 @@
+"""The file that the user edits beside the session: its workflows, and whether it or an import was saved."""
+
+from __future__ import annotations
+
+import importlib
+import linecache
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import RaftoralError, UsageError
+from raftoral.lang.inspecting import Inspector
+from raftoral.registry.apps import INSTALLED, load_app
+from raftoral.registry.files import beside
+from raftoral_repl.breakpoints import near
+from raftoral_repl.python import Project, PythonCode
+from raftoral_repl.rwf import RwfCode, source_of
+
+if TYPE_CHECKING:
+    from raftoral.lang.source import Source
+    from raftoral.registry.app import Registry
+    from raftoral_repl.code import Code
+
+
+class Draft:
+    """A `.rwf` or `.py` file. While it has a ``problem``, its code is the last one that had none."""
+
+    def __init__(self, spec: str) -> None:
+        self.spec = spec
+        """``FILE.rwf``, ``FILE.py`` or ``FILE.py:NAME``."""
+        self.path = spec if spec.endswith((".rwf", ".py")) else spec.rpartition(":")[0]
+        self.codes: list[Code] = []
+        self.registry: Registry | None = None
+        self.problem = ""
+        self.has_tests = False
+        self._any: Code | None = None
+        self._stamps: dict[str, object] = {}
+        self._modules: dict[str, Any] = {}
+        self.load()
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether one of its files has changed since it was read."""
+        return any(_stamp(file) != stamp for file, stamp in self._stamps.items())
+
+    @property
+    def code(self) -> Code:
+        """Code in which expressions can be evaluated without a run."""
+        if self._any is None:
+            raise UsageError(f"{self.path} has mistakes; correct and save it, or type `reload`")
+        return self._any
+
+    def workflow(self, name: str, version: int = 0) -> Code:
+        """Return that version of a workflow, or else its newest."""
+        found = [each for each in self.codes if each.definition.name == name]
+        if not found:
+            known = [each.definition.name for each in self.codes]
+            has = f"; it has {', '.join(dict.fromkeys(known)) or 'none'}"
+            raise UsageError(f"{self.path} has no workflow {name}{near(name, known) or has}")
+        return max(found, key=lambda c: (c.definition.version == version, c.definition.version))
+
+    def load(self) -> None:
+        """Read the file and its imports again. A mistake changes only ``problem``."""
+        self._stamps = {file: _stamp(file) for file in (self.path, *self._stamps)}
+        try:
+            if self.path.endswith(".rwf"):
+                self._load_rwf()
+            else:
+                self._load_python()
+        except RaftoralError as error:
+            self.problem = str(error)
+        except SystemExit as error:
+            self.problem = f"{self.path} exits when it is imported: {error}"
+        else:
+            self.problem = ""
+
+    def _load_rwf(self) -> None:
+        read = beside(Path(self.path))
+
+        def watched(path: str) -> Source | None:
+            file = str(Path(self.path).parent / path)
+            self._stamps[file] = _stamp(file)
+            return read(path)
+
+        inspector = Inspector(source_of(self.path), watched)
+        family: list[Code] = []
+        family += (RwfCode(inspector.of(unit), family) for unit in inspector.units)
+        self.codes, self._any = family, family[0] if family else RwfCode(inspector)
+        self.has_tests = inspector.has_tests
+
+    def _load_python(self) -> None:
+        for name in self._modules:
+            sys.modules.pop(name, None)
+        importlib.invalidate_caches()
+        linecache.checkcache()
+        before, stem = {**sys.modules}, Path(self.path).stem
+        # A cached file is told from its source by size and whole seconds, which quick edits keep.
+        writes, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+        try:
+            registry = load_app(self.spec, "")
+            project = Project([*registry.workflows.values()], vars(sys.modules[stem]))
+            codes: list[Code] = [project.code(each) for each in registry.workflows.values()]
+        except BaseException as error:
+            for name in self._own_modules(before):
+                del sys.modules[name]
+            sys.modules.update(self._modules)
+            for file in _files_of(error.__cause__ or error):
+                self._stamps.setdefault(file, _stamp(file))
+            raise
+        finally:
+            sys.dont_write_bytecode = writes
+        self._modules = self._own_modules(before)
+        for module in self._modules.values():
+            project.lines(module.__file__)  # As they are now, not when they are first shown.
+            self._stamps.setdefault(module.__file__, _stamp(module.__file__))
+        self.registry, self.codes = registry, codes
+        self._any = codes[0] if codes else PythonCode.without_workflow(project)
+
+    def _own_modules(self, before: dict[str, Any]) -> dict[str, Any]:
+        """Return the modules of the user's project that were imported since ``before``."""
+        return {
+            name: module
+            for name, module in [*sys.modules.items()]
+            if before.get(name) is not module and _is_own(getattr(module, "__file__", None))
+        }
+
+
+def _is_own(file: str | None) -> bool:
+    return bool(file) and not str(file).startswith((*INSTALLED, str(Path(__file__).parent)))
+
+
+def _files_of(error: BaseException) -> list[str]:
+    """Return the user's files in which an import has failed."""
+    files, frame = [getattr(error, "filename", None)], error.__traceback__
+    while frame is not None:
+        files.append(frame.tb_frame.f_code.co_filename)
+        frame = frame.tb_next
+    return [str(file) for file in files if _is_own(file)]
+
+
+def _stamp(file: str) -> object:
+    with suppress(OSError, ValueError):
+        found = os.stat(file)  # noqa: PTH116
+        return found.st_mtime_ns, found.st_size, found.st_ino
+    return None

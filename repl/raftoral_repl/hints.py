@@ -1,0 +1,69 @@
+"""What a tree of runs waits for, and what the user can type about it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.replay.waits import (
+    CallbackWait,
+    ChildWait,
+    ComputeWait,
+    SignalWait,
+    TimerWait,
+    UpdateWait,
+)
+from raftoral.values import format_span, span_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.replay.waits import Wait
+    from raftoral_repl.history import History, Route
+
+
+class Open(NamedTuple):
+    """A step that the run at ``route`` waits for."""
+
+    route: Route
+    history: History
+    wait: Wait
+
+    @property
+    def name(self) -> str:
+        """Its activity, workflow, signal or update."""
+        return self.history.trace.name_of(self.wait.path)
+
+    @property
+    def takes_answer(self) -> bool:
+        """Whether `answer` is meant for it: a child that runs here ends by itself."""
+        is_call = isinstance(self.wait, ComputeWait | ChildWait | CallbackWait)
+        return is_call and self.wait.path not in self.history.children
+
+
+def open_steps(history: History, route: Route = ()) -> Iterator[Open]:
+    """Yield what a run and those below it wait for."""
+    for below, each in history.tree(route):
+        if not each.is_over:
+            yield from (Open(below, each, wait) for wait in each.trace.waits.values())
+
+
+def hint(step: Open, *, is_first: bool) -> str:
+    """Return what to type for a step. The first one that takes an answer needs no key."""
+    wait, code = step.wait, step.history.trace.code
+    due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
+    left = due - step.history.clock
+    advance = [f"`advance` ({format_span(span_of(left))})"] if left > 0 else []
+    if isinstance(wait, SignalWait | UpdateWait):
+        noun = "signal" if isinstance(wait, SignalWait) else "update"
+        ways = [f"`{noun} {code.call_text(step.name, code.mail_fields(wait))}`"]
+    elif isinstance(wait, TimerWait):
+        ways = []
+    elif step.takes_answer:
+        key = "" if is_first else f"{wait.path} "
+        ways = [f"`answer {key}result = {code.result_text(wait)}`", f"`answer {key}fails ERROR`"]
+        ways += ["`mock`"] * (not isinstance(wait, CallbackWait))
+        ways += ["`real`"] * isinstance(wait, ComputeWait)
+    else:
+        return ""
+    *most, last = ways + advance or [""]
+    return last and f"type {', '.join(most)}{' or ' * bool(most)}{last}"

@@ -1,0 +1,192 @@
+"""Runs the open history again on saved code, and finds the user's position and breakpoints in the result."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from difflib import SequenceMatcher
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftoral.errors import RaftoralError
+from raftoral.replay.wording import describe
+from raftoral_repl import words
+from raftoral_repl.breakpoints import is_file, line_of
+from raftoral_repl.continuing import fresh
+from raftoral_repl.forks import Forking
+from raftoral_repl.trace import path_of
+from raftoral_repl.words import Line
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raftoral_repl.code import Code
+    from raftoral_repl.history import History, Route
+    from raftoral_repl.session import Session
+    from raftoral_repl.trace import Trace
+
+
+def reload(session: Session) -> Iterator[Line | str]:
+    """Read the draft again and put the open run on it. A mistake changes nothing."""
+    draft = session.draft
+    draft.load()
+    if draft.problem:
+        yield Line(draft.problem, "error")
+        yield Line("nothing has changed; correct it and save", "note")
+        return
+    if session.opened is None:
+        session.open_draft()
+        yield from words.opened(session)
+        return
+    run, old = session.run, session.run.root
+    try:
+        code = draft.workflow(old.started.name, old.trace.code.definition.version)
+        new = _again(old, code)
+    except RaftoralError as error:
+        yield Line(f"{draft.path} reloaded, but the run stays on the old code: {error}", "error")
+        yield Line("`new` starts a run on the new code", "note")
+        return
+    moved = _line_map(old.trace.code, code)
+    other = _first_difference(old, new)
+    route, at = _same_place(old, new, run.route, session.at, moved) or _stop_at(new, other)
+    _move_breakpoints(session, old, moved)
+    count = sum(len(each.times) for _, each in old.tree())
+    told = f"all {count:,} events fit" if count > 1 else "its input fits"
+    if other is not None:
+        there = old.at(other[0]).trace.events[other[1]]
+        told = f"the code goes another way at event {other[1]}, which was {describe(there):.80}"
+    if old.parent is None and not old.is_local and (other or len(new.times) != len(old.times)):
+        new.name, new.parent, new.change = run.next_name, old, "reload"
+    else:
+        if other is not None:
+            kept = replace(old, name=run.next_name, parent=old, change="before a reload")
+            run.histories.append(kept)
+            told += f"; the old run is {kept.name}"
+        for name, (history, *place) in [*run.marks.items()]:
+            if history is old and (found := _same_place(old, new, *place, moved)):  # type: ignore[arg-type,call-arg]
+                run.marks[name] = old, *found
+            elif history is old:
+                del run.marks[name]
+        new.name, new.parent, new.change = old.name, old.parent, old.change
+        vars(old).update(vars(new))  # Other forks refer to it.
+        new = old
+    session.switch(new, at, route)
+    yield Line(f"{draft.path} reloaded: {told}", "note")
+    yield from words.stopped(session)
+
+
+def _again(old: History, code: Code) -> History:
+    started = old.started._replace(input=code.checked_start(old.started))
+    with closing(Forking(fresh(code, old.trace.run_id, started, old), 1)) as forking:
+        new = forking.finish("", "")
+    is_waiting = not new.newest.is_over and not any(each.unused for _, each in new.tree())
+    if is_waiting and new.clock < old.clock:  # Time has passed behind the last event.
+        with closing(Forking(new, len(new.times))) as forking:
+            forking.advance(old.clock - new.clock)
+            return forking.finish("", "")
+    return new
+
+
+def _first_difference(old: History, new: History) -> tuple[Route, int] | None:
+    """Return the first old event that the new run does not have; a child comes before its parent."""
+    now, found = dict(new.tree()), []
+    for route, history in old.tree():
+        if route in now:
+            before, after = history.trace.history, now[route].trace.history
+            at = next((n for n in range(1, len(before)) if after[n : n + 1] != [before[n]]), None)
+            if at is not None:
+                found.append(
+                    (
+                        history.times[at],
+                        history.turns[at] if history.turns else -len(route),
+                        route,
+                        at,
+                    )
+                )
+    return min(found)[2:] if found else None
+
+
+def _stop_at(new: History, difference: tuple[Route, int] | None) -> tuple[Route, int]:
+    route, number = difference or ((), len(new.times))
+    trace = new.at(route).trace
+    return route, [*trace.event_stops, len(trace.stops) - 1][min(number, len(trace.event_stops))]
+
+
+def _same_place(
+    old: History, new: History, route: Route, at: int, moved: Callable[[str, int], int]
+) -> tuple[Route, int] | None:
+    """Return the stop behind the same event of the same step, at the same statement; None if that event is gone."""
+    try:
+        before, after = old.at(route).trace, new.at(route).trace
+    except KeyError:
+        return None
+    stop, last = before.stops[at], len(after.stops) - 1
+    if stop.kind == "end":
+        return route, last
+    behind = max((n for n, each in enumerate(before.event_stops) if each <= at), default=0)
+    number = _same_event(before, after, behind)
+    if number is None:
+        return None
+    begin, end = [*after.event_stops, last][number : number + 2]
+    if stop.kind == "event":
+        return route, begin
+    key = stop.kind, stop.file, stop.line
+    earlier = before.stops[before.event_stops[behind] : at]
+    turn = sum((each.kind, each.file, each.line) == key for each in earlier)
+    line = moved(stop.file, stop.line)
+    near = [n for n in range(begin + 1, end) if after.stops[n].file == stop.file]
+    same = [n for n in near if (after.stops[n].kind, after.stops[n].line) == (stop.kind, line)]
+    if same:
+        return route, same[min(turn, len(same) - 1)]
+    below = (
+        n
+        for n in near
+        if after.stops[n].line >= line and after.stops[n].frame.name == stop.frame.name
+    )
+    return route, next(below, end)
+
+
+def _same_event(before: Trace, after: Trace, number: int) -> int | None:
+    def like(trace: Trace) -> list[int]:
+        return [
+            n
+            for n, each in enumerate(trace.events[: len(trace.event_stops)])
+            if type(each) is type(event) and path_of(each) == path_of(event)
+        ]
+
+    event = before.events[number]
+    turn, found = like(before).index(number), like(after)
+    return found[turn] if turn < len(found) else None
+
+
+def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
+    """Return what gives the new number of a line; for a deleted one, that of the next."""
+
+    @cache
+    def edits(file: str) -> Sequence[tuple[str, int, int, int, int]]:
+        before, after = [[line.strip() for line in each.lines(file)] for each in (old, new)]
+        return SequenceMatcher(None, before, after, autojunk=False).get_opcodes()
+
+    def moved(file: str, line: int) -> int:
+        for kind, first, end, new_first, new_end in edits(file):
+            if first < line <= end:
+                if kind != "replace":
+                    return new_first + (line - first if kind == "equal" else 1)
+                text, lines = old.lines(file)[line - 1], new.lines(file)
+                return 1 + max(
+                    range(new_first, new_end),
+                    key=lambda n: SequenceMatcher(None, text, lines[n]).ratio(),
+                )
+        return line
+
+    return moved
+
+
+def _move_breakpoints(session: Session, old: History, moved: Callable[[str, int], int]) -> None:
+    files = {old.trace.code.file} | {s.file for _, each in old.tree() for s in each.trace.stops}
+    for each in session.breakpoints.values():
+        if each.kind == "break" and (place := line_of(each.what)):
+            named = place[0] or old.trace.code.file
+            file = next((f for f in files if is_file(f, named)), str(Path(named).resolve()))
+            each.move(f"{place[0]}{':' * bool(place[0])}{moved(file, place[1])}")

@@ -1,0 +1,45 @@
+"""The workflows of order.rwf in Python."""
+
+from dataclasses import dataclass
+
+from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, WorkflowFailed, activity, workflow
+
+
+@dataclass
+class Approval:
+    """Who approved an order."""
+
+    by: str
+
+
+@activity("card.charge")
+def charge(id: str, amount: int) -> str:
+    """Return the id of a payment."""
+    return f"{id} paid {amount}"
+
+
+@activity("post.label")
+def label(id: str) -> str:
+    """Return the number of a parcel."""
+    return f"label of {id}"
+
+
+def with_fee(total: int) -> int:
+    """Return what the customer pays."""
+    return round(total * 1.3)
+
+
+@workflow("ship", version=1)
+def ship(id: str) -> Flow[str]:
+    """Send a parcel."""
+    return (yield from Compute("label", label, id))
+
+
+@workflow("order", version=1)
+def order(id: str, total: int) -> Flow[str]:
+    """Charge and ship an order once it is approved."""
+    if (yield from ReceiveSignal("approved", Approval).timeout("2d")) is None:
+        raise WorkflowFailed("Failed", "not approved")
+    paid = yield from Compute("paid", charge, id, with_fee(total))
+    parcel = yield from CallWorkflow("parcel", ship, id)
+    return f"{paid}, {parcel}"

@@ -1,0 +1,295 @@
+"""A draft is tried, edited, kept as a test and deployed, with no node until the last step."""
+
+import re
+import runpy
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftoral.convert import to_json
+from raftoral.errors import RaftoralError, UsageError
+from raftoral.lang.inspecting import Typed
+from raftoral.replay import history as h
+from raftoral.replay.waits import SignalWait, UpdateWait
+from raftoral_repl.app import Pipe, converse
+from raftoral_repl.commands import execute
+from raftoral_repl.hints import open_steps
+from raftoral_repl.opening import Cluster, Sources, verdicts
+from raftoral_repl.session import Session
+from raftoral_repl.suggest import suggest
+
+ROOT = Path(__file__).parents[2]
+SAMPLE = ROOT / "repl" / "sample"
+PATTERNS = ROOT / "workflows" / "patterns"
+ORDER = 'new order(id: "o-1", total: 900EUR)'
+APPROVE = 'signal approved(by: "ann")'
+
+
+@pytest.fixture(autouse=True)
+def _sample(_folder):
+    before = {*sys.modules}
+    for name in ("order.rwf", "order.py"):
+        shutil.copy(SAMPLE / name, name)
+    yield
+    for name in {*sys.modules} - before:
+        if str(getattr(sys.modules[name], "__file__", "")).startswith(str(Path.cwd())):
+            del sys.modules[name]
+
+
+def edit(file, old, new):
+    assert old in Path(file).read_text()
+    Path(file).write_text(Path(file).read_text().replace(old, new))
+
+
+def opened(file, *lines):
+    session = Session(Sources(Cluster("")))
+    session.open(file)
+    typed(session, *lines)
+    return session
+
+
+def typed(session, *lines):
+    """Return the output of the last command."""
+    return ["\n".join(each.text for each in execute(session, line)) for line in ["#", *lines]][-1]
+
+
+@pytest.mark.parametrize("file", ["order.rwf", "order.py"])
+def test_the_sample(file, capsys, rewrite):
+    def lines():
+        for line in (SAMPLE / f"{file}.rdb").read_text().splitlines():
+            if line == "reload":
+                edit(file, "1.3", "1.03")
+            yield line
+
+    session = opened(file)
+    converse(session, Pipe(session, lines()))
+    shown, expected = capsys.readouterr().out, SAMPLE / f"{file}.txt"
+    if rewrite:
+        expected.write_text(shown)
+    assert shown == expected.read_text()
+    assert "error" not in shown
+    if file == "order.py":
+        runpy.run_path("test_order.py")["test_a_large_order_is_approved"]()
+    else:
+        assert [each.passed for each in verdicts(file)] == [True]
+        assert shown in (ROOT / "docs" / "tutorial.md").read_text()
+
+
+@pytest.mark.parametrize("file", sorted(PATTERNS.glob("*.*")), ids=lambda path: path.name)
+def test_each_pattern_is_driven_from_new_to_its_end(file):
+    """Answers are those that the tests of the `.rwf` twin give."""
+    twin = shutil.copy(file.with_suffix(".rwf"), ".")
+    tests, is_rwf = verdicts(twin), file.suffix == ".rwf"
+    session = opened(shutil.copy(file, "."))
+    given = tests[0].settled[0][1]
+    Path("input.json").write_text(to_json(given.input))
+    typed(session, f"new {given.name} @input.json")
+    results, mail = {}, {}
+    for test in reversed(tests):
+        names = {}
+        for _, event in test.settled:
+            key = re.sub(r"[#\[].*", "", getattr(event, "path", "").rpartition("/")[2])
+            if isinstance(event, h.ChildRequested):
+                names[event.path] = event.name
+            elif isinstance(event, h.ActivityEnded) and event.ok:
+                results[h.unpack(event.call)[0]] = event.value
+            elif isinstance(event, h.ChildEnded | h.CallbackEnded) and event.ok:
+                results[names.get(event.path, key)] = event.value
+            elif isinstance(event, h.SignalReceived | h.UpdateAnswered):
+                mail[key] = event.value
+    sent = set()
+    for _ in range(60):
+        steps = [*open_steps(session.run.root)]
+        if session.run.root.newest.is_over:
+            break
+        step = next((each for each in steps if each.takes_answer), None)
+        boxes = (s for s in steps if isinstance(s.wait, SignalWait | UpdateWait))
+        if step is not None:
+            code, value = step.history.trace.code, results.get(step.name or step.wait.path)
+            text = code.text(Typed(value, code.result_type(step.wait))) if is_rwf else repr(value)
+            typed(session, f"answer result = {text}")
+        elif step := next((s for s in boxes if s.name in mail.keys() - sent), None):
+            sent.add(step.name)
+            code, value = step.history.trace.code, mail[step.name]
+            noun = "signal" if isinstance(step.wait, SignalWait) else "update"
+            text = code.text(Typed(value, code.result_type(step.wait))) if is_rwf else f"({value})"
+            typed(session, f"{noun} {step.name}{text}")
+        else:
+            try:
+                typed(session, "advance")
+            except UsageError:
+                typed(session, "cancel")
+    else:
+        typed(session, "cancel")
+    assert "this test passes" in typed(
+        session, f'record-test "driven" {twin if is_rwf else "test_it.py"}'
+    )
+    if is_rwf:
+        assert verdicts(twin)[-1].passed
+    else:
+        runpy.run_path("test_it.py")["test_driven"]()
+
+
+@pytest.mark.parametrize("file", ["order.rwf", "order.py"])
+def test_a_mistake_changes_nothing_and_the_next_save_is_taken(file):
+    new = ORDER if file == "order.rwf" else 'new order("o-1", 900)'
+    session = opened(file, new, APPROVE.replace(": ", "="), 'answer result = "p-1"')
+    events = session.trace.history
+    edit(file, "1.3", "1.3 +")
+    assert session.is_saved
+    assert "nothing has changed" in typed(session, "reload")
+    assert not session.is_saved
+    assert session.trace.history == events
+    assert "1170" in typed(session, "p with_fee(total)")
+    edit(file, "1.3 +", "1.3")
+    assert "events fit" in typed(session, "reload")
+
+
+def test_a_file_with_mistakes_or_without_a_workflow_opens(raftoral):
+    Path("new.rwf").write_text("fn twice(n: int) -> int { return n * two }")
+    assert "cannot find `two`" in raftoral("repl new.rwf", "", 1)
+    session = Session(Sources(Cluster("")))
+    with pytest.raises(UsageError):
+        session.open("new.rwf")
+    edit("new.rwf", "two", "2")
+    assert "no workflow yet" in typed(session, "reload")
+    assert typed(session, "twice(21)") == "42"
+    Path("new.py").write_text("def twice(n): return 2 * n")
+    assert typed(opened("new.py"), "twice(21)") == "42"
+
+
+def test_a_reload_keeps_later_answers_and_moves_breakpoints():
+    session = opened("order.rwf", ORDER, APPROVE, 'answer result = "p-1"', 'answer result = "L-7"')
+    typed(session, "break 17")
+    edit(
+        "order.rwf",
+        "  compute paid",
+        '  compute _ = post.label("first")\n  compute paid'.replace("_", "early"),
+    )
+    shown = typed(session, "reload")
+    assert "goes another way at event 2" in shown
+    assert "the old run is fork1" in shown
+    assert session.breakpoints[1].what == "18"
+    assert "completed 'p-1, L-7'" in typed(session, 'answer result = "x"')
+    assert "order.rwf:18" in typed(session, "rc")
+
+
+def test_a_reload_asks_again_when_a_timeout_or_a_type_has_changed():
+    session = opened("order.rwf", ORDER, "advance 3h", APPROVE, 'answer result = "p-1"')
+    edit("order.rwf", "money<EUR>) -> string timeout", "money<EUR>) -> int timeout")
+    assert "`answer result = int`" in typed(session, "reload")
+    edit("order.rwf", "timeout 2d", "timeout 1h")
+    assert "the end after 1h: RunEnded failed" in typed(session, "reload")
+
+
+def test_an_import_is_watched_and_its_functions_are_frames():
+    Path("fees.rwf").write_text(
+        "fn share(n: int) -> int {\n  let part = 100 // n\n  return part\n}\n"
+    )
+    Path("main.rwf").write_text(
+        'import "fees.rwf" as fees\nworkflow w version 1 (n: int) -> int { return fees.share(n) }\n'
+    )
+    session = opened("main.rwf", "new w(0)")
+    assert "fees.rwf:2 in share()" in typed(session, "goto cause")
+    assert typed(session, "n + 1") == "1"
+    edit("fees.rwf", "// n", "// (n + 1)")
+    assert session.is_saved
+    assert "completed 100" in typed(session, "reload", "continue")
+
+
+NESTED = """
+workflow review version 1 (boxes: int) -> int {
+  signal done(n: int)
+  await done as got
+  return got.n // boxes
+}
+workflow middle version 1 (boxes: int) -> int {
+  call inner = review(boxes)
+  return inner
+}
+workflow top version 1 (boxes: int) -> int {
+  call outer = middle(boxes)
+  return outer + 1
+}
+"""
+
+
+def test_children_are_frames_in_local_runs_exports_and_tests():
+    Path("n.rwf").write_text(NESTED)
+    session = opened("n.rwf", "new top(0)", "signal done(n: 6)", "export n.rhx")
+    assert "at 0s signal review.done(n: 6)" in typed(session, 'record-test "none" n.rwf')
+    for each in (session, opened("n.rhx"), opened("n.rwf")):
+        assert "n.rwf:5 in review (child outer/inner)" in typed(each, "goto cause")
+        assert "called at n.rwf:12" in typed(each, "where")
+        assert "n.rwf:8" in typed(each, "up")
+        assert len(typed(each, "children").splitlines()) == 3
+        assert "n.rwf:4" in typed(each, "break 4", "run")
+        assert "n.rwf:8" in typed(each, "delete", "rs", "rs")
+    typed(session, "new top(2)", "signal done(n: 6)", "goto start")
+    assert "n.rwf:13" in typed(session, "next")
+    assert "n.rwf:13" in typed(session, "open outer", "finish")
+    shown = typed(session, "open inner", "edit done#0 result = (n: 8)")
+    assert "the new fork fork1" in shown
+    assert "completed 5" in shown
+    assert "completed 4" in typed(session, "fork top", "children").splitlines()[0]
+
+
+def test_cancel_reaches_the_child_and_new_repeats_with_the_mocks():
+    session = opened("order.rwf", ORDER, 'mock card.charge returns "p-1"', APPROVE)
+    assert "RunEnded cancelled" in typed(session, "cancel")
+    assert typed(session, "children").count("cancelled") >= 2
+    assert "post.label" in typed(session, "new", APPROVE)
+    assert "completed 'p-1, L-9'" in typed(session, 'mock ship returns "L-9"')
+    assert len(session.run.histories) == 1
+
+
+def test_an_activity_is_real_only_on_request():
+    session = opened("order.py", 'new order("o-1", 10)', "mock card.charge real", "yes")
+    assert "calling card.charge" in typed(session, 'signal approved(by="ann")')
+    edit("order.py", "1.3", "1.5")
+    shown = typed(session, "reload") + typed(session, "run")
+    assert "calling" not in shown
+    assert "card.charge('o-1', 15)" in shown
+
+
+def test_a_run_that_restarts_goes_on():
+    Path("r.rwf").write_text(
+        "workflow r version 1 (n: int) -> int {\n  signal go()\n  await go\n"
+        "  if n > 1 { return n }\n  restart with (n: n + 1)\n}\n"
+    )
+    session = opened("r.rwf", "new r(0)", "signal go()", "advance 1h")
+    assert "generation 2" in typed(session, "signal go()")
+    assert "completed 2" in typed(session, "signal go()")
+    assert "this test passes" in typed(session, 'record-test "three" r.rwf')
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ('new order(id: "o", total: 9USD)', "total: "), ('new order(id: "o")', "total"),
+        ("new ordr()", "did you mean `order`"), ("new order @none.json", "cannot read"),
+        ("signal approved(by: 3)", "by: "), ("signal aproved()", "approved"), ("deploy", "only in"),
+        ("dep", "no command"), ("mock card.chrge returns 1", "did you mean"), ("mock ship returns 1", "string"),
+    ],
+)  # fmt: skip
+def test_what_does_not_fit_is_refused(line, words):
+    with pytest.raises(RaftoralError, match=words):
+        opened("order.rwf", ORDER, line)
+
+
+@pytest.mark.parametrize(
+    ("begun", "first"),
+    [("new or", "order(id: "), ('new order(id: "o", ', "total: "), ("signal ", "approved(by: ")],
+)
+def test_tab_fills_in_fields(begun, first):
+    assert suggest(opened("order.rwf", ORDER), begun)[0].text == first
+
+
+def test_record_test_names_another_version_as_the_cause():
+    session = opened("order.rwf", ORDER, "advance")
+    edit("order.rwf", "order version 1", "order version 2")
+    edit("order.rwf", 'fail "not approved"', 'return "late"')
+    with pytest.raises(UsageError, match="order version 1, but order.rwf has version 2"):
+        typed(session, 'record-test "late" order.rwf')
