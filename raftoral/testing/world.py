@@ -66,7 +66,7 @@ from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.replay.wording import last_key
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
-from raftoral.runtime.history.rhx import exported
+from raftoral.runtime.history.rhx import exported, with_children
 from raftoral.testing.mocks import Takes, limits_of, outcome_of
 from raftoral.testing.queueing import Queueing, Ticket
 from raftoral.testing.timing import limited
@@ -718,12 +718,21 @@ class World:
         return runs.times(self._store, RunId(run_id))
 
     def exported(self, run_id: str = "run") -> HistoryView | None:
-        """Return the history of a run with its times and code; None if it has not started."""
+        """Return the history of a run with its times, code and children; None if it has not started."""
+        view = self._exported(run_id)
+        return view and with_children(view, self._exported_child)
+
+    def _exported(self, run_id: str) -> HistoryView | None:
         if runs.find(self._store, RunId(run_id)) is None:
             return None
         return exported(
             run_id, self.definition_of(run_id), self.history(run_id), self.times(run_id)
         )
+
+    def _exported_child(self, run_id: str) -> HistoryView | None:
+        view = self._exported(run_id)
+        is_mocked = view is not None and view.kind == "rwf" and not view.source
+        return None if is_mocked else view
 
     def definition_of(self, run_id: str = "run") -> Definition:
         """Return the definition that a run is pinned to."""

@@ -10,6 +10,7 @@ import linecache
 import sys
 from contextlib import contextmanager, suppress
 from dataclasses import fields, is_dataclass
+from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from inspect import CO_GENERATOR
@@ -24,7 +25,7 @@ from raftoral.lang.inspecting import Typed
 from raftoral.registry.apps import INSTALLED
 from raftoral.registry.definition import python_definition
 from raftoral.registry.python import check_started, python_input
-from raftoral.replay.effects import Activity, Cell, Workflow, workflow
+from raftoral.replay.effects import Activity, Cell, Compute, Workflow, workflow
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import text_of
 from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait, SignalWait
@@ -46,6 +47,8 @@ if TYPE_CHECKING:
 _FIXED: Final = frozenset({str, bytes, int, float, bool, type(None)})
 _BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", dict: "{}", set: "{}"}
 _NOT_OWN: Final = (*INSTALLED, str(Path(__file__).parent))
+_ALWAYS: Final = {"WorkflowFailed": WorkflowFailed, "Money": Money, "Decimal": Decimal}
+"""What an expression can name although the file does not import it."""
 DEPTH_MAX: Final = 12
 HEAD: Final = 30
 
@@ -204,7 +207,7 @@ class PythonCode(Code):
 
     def evaluate(self, text: str, scope: FrameType) -> Typed:
         code = _compiled(text)
-        names = {"WorkflowFailed": WorkflowFailed, **scope.f_globals, **scope.f_locals}
+        names = {**_ALWAYS, **scope.f_globals, **scope.f_locals}
         for name in code.co_names:
             if isinstance(names.get(name), Activity):
                 raise UsageError(f"`{name}` is an activity; only the command `real` calls one")
@@ -249,6 +252,16 @@ class PythonCode(Code):
 
     def may_change(self, value: object) -> bool:
         return type(value) not in _FIXED
+
+
+def defined(text: str, name: str) -> Workflow[Any, Any]:
+    """Return the workflow of a text that the debugger has written itself."""
+    file = f"<{name}>"
+    linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
+    names: dict[str, Any] = {"__name__": __name__, "workflow": workflow, "Compute": Compute}
+    exec(compile(text, file, "exec"), names)  # noqa: S102
+    found: Workflow[Any, Any] = names[name]
+    return found
 
 
 def _nothing() -> Flow[None]:

@@ -30,7 +30,7 @@ from raftoral.testing.running import plan_of
 from raftoral.testing.world import BEGINNING
 from raftoral.values import format_span, instant_of, span_of
 from raftoral_repl.history import BY_USER, steps_of
-from raftoral_repl.python import PythonCode
+from raftoral_repl.python import PythonCode, defined
 from raftoral_repl.rwf import RwfCode, source_of
 
 if TYPE_CHECKING:
@@ -373,6 +373,7 @@ class _Function:
         "Path(": "from pathlib import Path",
         "pytest.": "import pytest",
         "Money(": "from raftoral import Money",
+        "@workflow(": "from raftoral import Compute, workflow",
         "WorkflowFailed": "from raftoral import WorkflowFailed",
         "load_file(": "from raftoral.registry.apps import load_file",
         **{
@@ -387,15 +388,13 @@ class _Function:
         found = {
             id(c.workflow): c.workflow for c in codes if isinstance(c, PythonCode) and c is not code
         }
-        self._children = [*found.values()]
+        self._stand_ins = dict(_stand_ins(tree))
+        """The text of a workflow for each mocked child, by the name of its function."""
+        made = (defined(text, name) for name, text in self._stand_ins.items())
+        self._own, self._children = [*found.values()], [*found.values(), *made]
 
     def other_code(self) -> str:
         """Return why children keep this run from being a test; empty if they do not."""
-        mocked = [
-            each.name for each in self._tree.asked.values() if isinstance(each.wait, ChildWait)
-        ]
-        if mocked:
-            return f"`raftoral.testing.run` cannot mock the child {mocked[0]}; let its code run, or `export` this run"
         if any(each.child for each in self._tree.happenings(spread=False)):
             return "`raftoral.testing.run` sends signals only to the top run; use a `World`, or `export` this run"
         return ""
@@ -478,11 +477,32 @@ class _Function:
         known = source_of(str(file)).text if self._file and file.exists() else ""
         if head in known:
             raise UsageError(f"{file} has a test of this name; choose another title")
-        own = [_import_of(each.function, file) for each in (self._code.workflow, *self._children)]
-        imports = [line for sign, line in self.IMPORTS.items() if sign in body + "".join(own)]
+        own = [_import_of(each.function, file) for each in (self._code.workflow, *self._own)]
+        stand_ins = "".join(f"\n\n{text}" for text in self._stand_ins.values() if text not in known)
+        head = f"{stand_ins}\n\n{head}".removeprefix("\n\n")
+        imports = [
+            line for sign, line in self.IMPORTS.items() if sign in head + body + "".join(own)
+        ]
         imports += dict.fromkeys(filter(None, own))
         missing = "".join(f"{line}\n" for line in imports if line not in known.splitlines())
         return ("\n\n" if known and missing else "") + f"{missing}\n\n{head}{body}\n"
+
+
+def _stand_ins(tree: _Tree) -> Iterator[tuple[str, str]]:
+    """Yield for each child without code a workflow that returns what an activity of its name is mocked with."""
+    for step in tree.asked.values():
+        if isinstance(step.wait, ChildWait):
+            effect, name = step.wait.effect, "mocked_" + re.sub(r"\W", "_", step.name)
+            given = effect.given
+            names = given if isinstance(given, dict) else [f"input{n}" for n in range(len(given))]
+            parameters = ", ".join(f"{each}=None" for each in names if each.isidentifier())
+            yield (
+                name,
+                (
+                    f"@workflow({step.name!r}, version={effect.version or 1})\ndef {name}({parameters}):\n"
+                    f"    return (yield from Compute('result', {step.name!r}))\n"
+                ),
+            )
 
 
 def _import_of(function: Any, file: Path) -> str:

@@ -60,7 +60,7 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*open_steps(session.run.root)]
         waits = [*(each.wait.path for each in steps), *(each.name for each in steps)]
-        words = [*waits, *places(trace), *trace.code.callables(), *words]
+        words = [*waits, *places(trace), *words, *trace.code.callables()]
     if "MARK" in usage:
         words += [f"'{name}" for name in session.run.marks]
     if "BRANCH" in usage:

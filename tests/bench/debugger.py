@@ -52,6 +52,27 @@ def measure() -> Iterator[dict[str, Any]]:
             run(code, [*range(TURNS)], mocks={"work": 1}).save(f"{folder}/{kind}.rhx")
             for name, value, unit in _figures(f"{folder}/{kind}.rhx"):
                 yield {"name": f"debugger_{kind}_{name}", "value": value, "unit": unit}
+        yield {"name": "debugger_reload", "value": _reload(Path(folder, "draft.rwf")), "unit": "ms"}
+
+
+def _reload(file: Path) -> float:
+    """Return the median time of a reload of 300 lines, for a local run of 1,000 events."""
+    functions = "".join(
+        f"fn f{n}(n: int) -> int {{\n  let more = n + {n}\n  return more * 2\n}}\n"
+        for n in range(72)
+    )
+    file.write_text(TEXT + functions)
+    session, times = Session(Sources(Cluster(""))), []
+    for line in (f"open {file}", f"new long({[*range(499)]})", "mock work returns 1", "goto 500"):
+        list(execute(session, line))
+    assert len(session.trace.events) >= 1_000
+    for turn in range(9):
+        file.write_text(f"# {turn}\n" * turn + TEXT + functions)
+        began = time.perf_counter()
+        told, *_ = execute(session, "reload")
+        times.append((time.perf_counter() - began) * 1000)
+        assert "events fit" in told.text, told
+    return sorted(times)[4]
 
 
 def _figures(file: str) -> Iterator[tuple[str, float, str]]:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftoral import Client
 from raftoral.convert import to_json
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.lang.inspecting import Typed
@@ -19,10 +20,12 @@ from raftoral_repl.hints import open_steps
 from raftoral_repl.opening import Cluster, Sources, verdicts
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
+from tests.bench.processes import Cluster as Nodes
 
 ROOT = Path(__file__).parents[2]
 SAMPLE = ROOT / "repl" / "sample"
 PATTERNS = ROOT / "workflows" / "patterns"
+OTHER_INPUT = {"25_versions.py": {"steps": []}}
 ORDER = 'new order(id: "o-1", total: 900EUR)'
 APPROVE = 'signal approved(by: "ann")'
 
@@ -39,11 +42,13 @@ def _sample(_folder):
 
 
 def edit(file, old, new):
+    """Change a file as an editor does."""
     assert old in Path(file).read_text()
     Path(file).write_text(Path(file).read_text().replace(old, new))
 
 
 def opened(file, *lines):
+    """Return a session on a file, after some commands."""
     session = Session(Sources(Cluster("")))
     session.open(file)
     typed(session, *lines)
@@ -57,6 +62,8 @@ def typed(session, *lines):
 
 @pytest.mark.parametrize("file", ["order.rwf", "order.py"])
 def test_the_sample(file, capsys, rewrite):
+    """The session in the documents, with a save before its `reload`."""
+
     def lines():
         for line in (SAMPLE / f"{file}.rdb").read_text().splitlines():
             if line == "reload":
@@ -84,7 +91,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
     tests, is_rwf = verdicts(twin), file.suffix == ".rwf"
     session = opened(shutil.copy(file, "."))
     given = tests[0].settled[0][1]
-    Path("input.json").write_text(to_json(given.input))
+    Path("input.json").write_bytes(to_json(OTHER_INPUT.get(file.name, given.input)))
     typed(session, f"new {given.name} @input.json")
     results, mail = {}, {}
     for test in reversed(tests):
@@ -109,7 +116,14 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
         if step is not None:
             code, value = step.history.trace.code, results.get(step.name or step.wait.path)
             text = code.text(Typed(value, code.result_type(step.wait))) if is_rwf else repr(value)
-            typed(session, f"answer result = {text}")
+            text = text.replace("datetime.", "__import__('datetime').")
+            is_known = (step.name or step.wait.path) in results or code.result_text(
+                step.wait
+            ) == "none"
+            typed(
+                session,
+                f"answer result = {text}" if is_known or not is_rwf else 'answer fails "no"',
+            )
         elif step := next((s for s in boxes if s.name in mail.keys() - sent), None):
             sent.add(step.name)
             code, value = step.history.trace.code, mail[step.name]
@@ -134,6 +148,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
 
 @pytest.mark.parametrize("file", ["order.rwf", "order.py"])
 def test_a_mistake_changes_nothing_and_the_next_save_is_taken(file):
+    """The session and its answers are never lost."""
     new = ORDER if file == "order.rwf" else 'new order("o-1", 900)'
     session = opened(file, new, APPROVE.replace(": ", "="), 'answer result = "p-1"')
     events = session.trace.history
@@ -148,6 +163,7 @@ def test_a_mistake_changes_nothing_and_the_next_save_is_taken(file):
 
 
 def test_a_file_with_mistakes_or_without_a_workflow_opens(raftoral):
+    """Expressions need no run."""
     Path("new.rwf").write_text("fn twice(n: int) -> int { return n * two }")
     assert "cannot find `two`" in raftoral("repl new.rwf", "", 1)
     session = Session(Sources(Cluster("")))
@@ -161,6 +177,7 @@ def test_a_file_with_mistakes_or_without_a_workflow_opens(raftoral):
 
 
 def test_a_reload_keeps_later_answers_and_moves_breakpoints():
+    """A new step is asked for, and the old answers are used behind it."""
     session = opened("order.rwf", ORDER, APPROVE, 'answer result = "p-1"', 'answer result = "L-7"')
     typed(session, "break 17")
     edit(
@@ -169,7 +186,7 @@ def test_a_reload_keeps_later_answers_and_moves_breakpoints():
         '  compute _ = post.label("first")\n  compute paid'.replace("_", "early"),
     )
     shown = typed(session, "reload")
-    assert "goes another way at event 2" in shown
+    assert "goes another way at event 3" in shown
     assert "the old run is fork1" in shown
     assert session.breakpoints[1].what == "18"
     assert "completed 'p-1, L-7'" in typed(session, 'answer result = "x"')
@@ -177,6 +194,7 @@ def test_a_reload_keeps_later_answers_and_moves_breakpoints():
 
 
 def test_a_reload_asks_again_when_a_timeout_or_a_type_has_changed():
+    """An answer holds only for the same question."""
     session = opened("order.rwf", ORDER, "advance 3h", APPROVE, 'answer result = "p-1"')
     edit("order.rwf", "money<EUR>) -> string timeout", "money<EUR>) -> int timeout")
     assert "`answer result = int`" in typed(session, "reload")
@@ -185,6 +203,7 @@ def test_a_reload_asks_again_when_a_timeout_or_a_type_has_changed():
 
 
 def test_an_import_is_watched_and_its_functions_are_frames():
+    """An error is placed in the function."""
     Path("fees.rwf").write_text(
         "fn share(n: int) -> int {\n  let part = 100 // n\n  return part\n}\n"
     )
@@ -217,16 +236,17 @@ workflow top version 1 (boxes: int) -> int {
 
 
 def test_children_are_frames_in_local_runs_exports_and_tests():
+    """Each way to a history has the whole tree."""
     Path("n.rwf").write_text(NESTED)
     session = opened("n.rwf", "new top(0)", "signal done(n: 6)", "export n.rhx")
-    assert "at 0s signal review.done(n: 6)" in typed(session, 'record-test "none" n.rwf')
+    assert "at 1ms signal review.done(n: 6)" in typed(session, 'record-test "none" n.rwf')
     for each in (session, opened("n.rhx"), opened("n.rwf")):
         assert "n.rwf:5 in review (child outer/inner)" in typed(each, "goto cause")
         assert "called at n.rwf:12" in typed(each, "where")
         assert "n.rwf:8" in typed(each, "up")
         assert len(typed(each, "children").splitlines()) == 3
         assert "n.rwf:4" in typed(each, "break 4", "run")
-        assert "n.rwf:8" in typed(each, "delete", "rs", "rs")
+        assert "n.rwf:8" in typed(each, "delete", "rs")
     typed(session, "new top(2)", "signal done(n: 6)", "goto start")
     assert "n.rwf:13" in typed(session, "next")
     assert "n.rwf:13" in typed(session, "open outer", "finish")
@@ -237,6 +257,7 @@ def test_children_are_frames_in_local_runs_exports_and_tests():
 
 
 def test_cancel_reaches_the_child_and_new_repeats_with_the_mocks():
+    """Commands at the end of a local run make no fork."""
     session = opened("order.rwf", ORDER, 'mock card.charge returns "p-1"', APPROVE)
     assert "RunEnded cancelled" in typed(session, "cancel")
     assert typed(session, "children").count("cancelled") >= 2
@@ -246,6 +267,7 @@ def test_cancel_reaches_the_child_and_new_repeats_with_the_mocks():
 
 
 def test_an_activity_is_real_only_on_request():
+    """A reload or a move never calls one."""
     session = opened("order.py", 'new order("o-1", 10)', "mock card.charge real", "yes")
     assert "calling card.charge" in typed(session, 'signal approved(by="ann")')
     edit("order.py", "1.3", "1.5")
@@ -255,6 +277,7 @@ def test_an_activity_is_real_only_on_request():
 
 
 def test_a_run_that_restarts_goes_on():
+    """Generations follow one another."""
     Path("r.rwf").write_text(
         "workflow r version 1 (n: int) -> int {\n  signal go()\n  await go\n"
         "  if n > 1 { return n }\n  restart with (n: n + 1)\n}\n"
@@ -275,6 +298,7 @@ def test_a_run_that_restarts_goes_on():
     ],
 )  # fmt: skip
 def test_what_does_not_fit_is_refused(line, words):
+    """Inputs, payloads and mocks are checked against their declarations."""
     with pytest.raises(RaftoralError, match=words):
         opened("order.rwf", ORDER, line)
 
@@ -284,12 +308,44 @@ def test_what_does_not_fit_is_refused(line, words):
     [("new or", "order(id: "), ('new order(id: "o", ', "total: "), ("signal ", "approved(by: ")],
 )
 def test_tab_fills_in_fields(begun, first):
+    """Also those behind the first."""
     assert suggest(opened("order.rwf", ORDER), begun)[0].text == first
 
 
 def test_record_test_names_another_version_as_the_cause():
+    """It does not blame the clock."""
     session = opened("order.rwf", ORDER, "advance")
     edit("order.rwf", "order version 1", "order version 2")
     edit("order.rwf", 'fail "not approved"', 'return "late"')
-    with pytest.raises(UsageError, match="order version 1, but order.rwf has version 2"):
+    with pytest.raises(UsageError, match=r"order version 1, but order\.rwf has version 2"):
         typed(session, 'record-test "late" order.rwf')
+
+
+@pytest.mark.processes
+@pytest.mark.xdist_group("processes")
+def test_deploy_asks_and_children_of_a_cluster_are_one_tree(tmp_path, raftoral):
+    """A taken version is renumbered on request; `show`, an export and the debugger reach a child."""
+    Path("n.rwf").write_text(NESTED)
+    with (
+        Nodes(tmp_path, 1, arguments=("--groups", "1")) as nodes,
+        Client(nodes.members[1].url) as client,
+    ):
+        node = f"--node {client.url}"
+        shown = raftoral(f"repl n.rwf {node}", "deploy\nhelp\nyes")
+        assert f"deploy n.rwf to {client.url}? type `yes`" in shown
+        assert not client.definitions()
+        assert "top version 1 deployed" in raftoral(f"repl n.rwf {node}", "deploy\nyes")
+        client.start("top", 0, id="t")
+        assert client.wait("t", 0.1).status == "running"
+        while not client.list(name="review"):
+            client.wait("t", 0.05)
+        client.signal("t/0/outer/0/inner", "done", {"n": 1})
+        assert client.wait("t", 30).status == "failed"
+        assert re.search(r"  t/0/outer/0/inner  review@1  failed", raftoral(f"show t {node}"))
+        assert "2 runs below it" in raftoral(f"history t --export t.rhx {node}")
+        for target in ("t", "t.rhx"):
+            assert "(child outer/inner)" in raftoral(f"repl {target} {node}", "goto cause")
+        edit("n.rwf", "outer + 1", "outer + 2")
+        shown = raftoral("repl n.rwf", f"deploy --percent 10 {node}\nyes\nyes")
+        assert "write version 2 of top into n.rwf" in shown
+        assert "top@2 takes 10 % of the new runs" in shown

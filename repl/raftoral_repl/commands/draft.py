@@ -118,8 +118,7 @@ class _Deploy:
     """The workflow whose version is taken, that version, and the next free one."""
 
     def option(self, name: str, default: str) -> str:
-        words = " ".join(shlex.quote(part) for word in self.options for part in word.split("=", 1))
-        found = shlex.split(words)
+        found = [part for word in self.options for part in word.split("=", 1)]
         return found[found.index(name) + 1] if name in found[:-1] else default
 
     @property
