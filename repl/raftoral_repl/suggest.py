@@ -50,6 +50,10 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
         yield from _in_expression(session, text)
         return
     begun = rest.rpartition(" ")[2]
+    if first == "new" and space:
+        begun = begun.removeprefix("@")
+        if " @" not in rest:
+            return
     if "FILE" in usage.replace("[FILE:]", ""):
         folder = begun[: begun.rfind("/") + 1]
         yield from (

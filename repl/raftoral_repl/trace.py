@@ -183,10 +183,12 @@ class Trace:
         statement = max(
             1, self.stops[at].statement
         )  # Before the start: that of the first statement.
-        found = self.visit([statement], look).get(statement, UsageError("no code runs here"))
+        # In a tuple, since an error may be the value.
+        visited = self.visit([statement], lambda scope: (look(scope),))
+        found = visited.get(statement, UsageError("no code runs here"))
         if isinstance(found, RaftoralError):
             raise found
-        return found
+        return found[0]
 
     def texts(self, expression: str) -> dict[int, str]:
         """Return the value of an expression at each statement where it has one; `UsageError` if at none."""

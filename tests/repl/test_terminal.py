@@ -116,3 +116,24 @@ def test_ctrl_c_ends_the_command_and_not_the_session(mode: str) -> None:
     press("C-r", "111", "Enter", until="run:1> p len")
     press("End", "1", "Enter", until="2222\nrun:1>")
     press("C-d", until="exit 0")
+
+
+@pytest.mark.parametrize("mode", ["", "--lines"])
+def test_the_sample_with_a_save_in_the_middle(mode: str) -> None:
+    """A save reloads by itself, and what was being typed stays."""
+    sample = SCREENS.parents[2] / "repl" / "sample"
+    text = (sample / "order.rwf").read_text()
+    Path("order.rwf").write_text(text)
+    start(f"order.rwf {mode}")
+    press(until="raftoral>")
+    press("new or", "Tab", until="new order(id:")
+    press('"o-1", total: 900EUR)', "Enter", until="order:2>")
+    press("advance 3h", "Enter", 'signal approved(by: "ann")', "Enter", until="1170.00EUR")
+    press("break with_fee", "Enter", "rc", "Enter", "contin", until="order:3> contin")
+    Path("order.rwf").write_text(text.replace("1.3", "1.03"))
+    press(until="all 3 events fit")
+    press("ue", "Enter", until="927.00EUR")
+    press('answer result = "p-1"', "Enter", "step", "Enter", until="order/parcel:1>")
+    press('answer result = "L-7"', "Enter", until="the end after 3h")
+    press('record-test "approved" order.rwf', "Enter", until="it is added to order.rwf")
+    press("q", "Enter", until="exit 0")

@@ -129,6 +129,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
             code, value = step.history.trace.code, mail[step.name]
             noun = "signal" if isinstance(step.wait, SignalWait) else "update"
             text = code.text(Typed(value, code.result_type(step.wait))) if is_rwf else f"({value})"
+            text = text.replace("datetime.", "__import__('datetime').")
             typed(session, f"{noun} {step.name}{text}")
         else:
             try:
@@ -327,8 +328,8 @@ def test_deploy_asks_and_children_of_a_cluster_are_one_tree(tmp_path, raftoral):
     """A taken version is renumbered on request; `show`, an export and the debugger reach a child."""
     Path("n.rwf").write_text(NESTED)
     with (
-        Nodes(tmp_path, 1, arguments=("--groups", "1")) as nodes,
-        Client(nodes.members[1].url) as client,
+        Nodes(tmp_path, size=1, arguments=("--groups", "1")) as nodes,
+        Client(nodes.members[0].url) as client,
     ):
         node = f"--node {client.url}"
         shown = raftoral(f"repl n.rwf {node}", "deploy\nhelp\nyes")
