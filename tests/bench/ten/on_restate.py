@@ -85,6 +85,11 @@ async def main(seconds: float, version: str, service: str, ingress: str, admin: 
         async def post(url: str, body: object = None) -> object:
             headers = {} if body is None else {"content-type": "application/json"}
             async with http.post(url, json=body, headers=headers) as response:
+                # When a partition moves, the ingress may deliver a start twice.
+                if response.status == 409 and url.endswith("/run"):
+                    attach = f"http://{ingress}/restate/workflow/ten/{url.split('/')[-2]}/attach"
+                    async with http.get(attach, raise_for_status=True) as attached:
+                        return await attached.json()
                 if not response.ok:
                     raise ConnectionError(f"{url}: {await response.text()}")
                 return await response.json()
