@@ -659,14 +659,19 @@ class Executor:
             live.core.step(MailArrived(name))
 
     def _write_log(self, run: Run, data: bytes) -> None:
-        line = decode(data)
+        """Log a line of a run as its code's own: with the file and line of the `Log`."""
+        line, live = decode(data), self.live.get(run.id)
         assert isinstance(line, Logged)
-        log.info(
-            "run %s: %s",
-            run.id,
-            "encrypted" if run.encrypted else visible(line.text),
-            extra={**_about(run), "step": line.path},
-        )
+        replay = None if live is None else live.core.replay
+        place = None if replay is None else replay.logged_at.pop(line.path, None)
+        if log.isEnabledFor(logging.INFO):
+            file, number = place or (run.name, 0)
+            args = run.id, "encrypted" if run.encrypted else visible(line.text)
+            extra = {**_about(run), "step": line.path}
+            record = log.makeRecord(
+                log.name, logging.INFO, file, number, "run %s: %s", args, None, run.name, extra
+            )
+            log.handle(record)
 
     # -------------------------------------------------------------- looking at runs
     def _work(self) -> None:
