@@ -88,7 +88,7 @@ def _sum(args: list[Type]) -> Meaning:
             zero = Money(Decimal(0), currency) if currency else None
             return Meaning("sum.money", item, (zero,))
         case _ if item in (INT, NEVER, UNKNOWN):
-            return Meaning("sum.int", INT)
+            return Meaning("sum.int", UNKNOWN if item == UNKNOWN else INT)
         case _ if item == DECIMAL:
             return Meaning("sum.decimal", DECIMAL, (Decimal(0),))
         case _ if item == DURATION:
@@ -168,7 +168,9 @@ def _round(args: list[Type]) -> Meaning:
             )
         return Meaning("round.money", kind)
     if kind in (DECIMAL, INT, UNKNOWN):
-        return Meaning("round.decimal", DECIMAL, () if len(args) == 2 else (0,))
+        return Meaning(
+            "round.decimal", UNKNOWN if kind == UNKNOWN else DECIMAL, () if len(args) == 2 else (0,)
+        )
     raise Misfit(f"`round` takes a decimal or money, not {show(kind)}")
 
 
@@ -200,6 +202,8 @@ def _merge(args: list[Type]) -> Meaning:
 
 
 def _split(args: list[Type]) -> Meaning:
+    if args[0] == UNKNOWN:
+        return Meaning("split", UNKNOWN)
     if isinstance(args[0], MoneyType):
         _want(args[1], INT, "split")
         return Meaning("split.money", ListType(args[0]))

@@ -50,8 +50,8 @@ Load: TypeAlias = "Callable[[str], Source | None]"
 class WorkflowUnit:
     """One compiled workflow: what the registry stores, and what a node must know to run it.
 
-    ``source`` is the canonical text (`format`) of the file and of all that it imports (`imports`).
-    ``text_hash`` is the sha256 of it, ``meaning_hash`` that of the IR without lines, docs and the
+    ``source`` is the text of the file and of all that it imports (`imports`), as the author wrote it.
+    ``text_hash`` is the sha256 of its canonical layout (`format`), ``meaning_hash`` that of the IR without lines, docs and the
     names of local variables. ``search`` names the checkpoints whose values runs are listed by;
     ``children`` are the workflows and versions that it starts.
     """
@@ -96,9 +96,7 @@ class Compiled:
 def compile_source(source: Source, load: Load | None = None) -> Compiled:
     """Return the units and diagnostics of a source; equal texts give equal bytes everywhere.
 
-    ``load`` reads the files that it imports; those that follow in the text itself come first. What
-    is stored is compiled from the canonical text, so that lines mean the lines of that; what there
-    is to say speaks of the text that was given.
+    ``load`` reads the files that it imports; those that follow in the text itself come first.
     """
     # Late: a node runs stored programs, and loading the parser would be a tenth of its start.
     from raftoral.lang.read import read
@@ -112,19 +110,11 @@ def compile_source(source: Source, load: Load | None = None) -> Compiled:
     found = read(given, find)
     if not found.units:
         return Compiled(given, (), found.diagnostics.all(), found.trials)
-    text = _formatted(given)
-    stored = found.units
-    if text != given.text:
-        again = read(Source(given.path, text), find)
-        stored = again.units
-        if not stored:  # the layout made it larger than a source may be
-            return Compiled(given, (), again.diagnostics.all())
-        hashes = [[one.meaning_hash() for one in all_] for all_ in (found.units, stored)]
-        assert hashes[0] == hashes[1], "the layout changed the meaning"
     others = {path: Source(path, _formatted(one)) for path, one in found.sources.items()}
-    text = imports.bundled(Source(given.path, text), others)
-    text_hash = sha256(text.encode("utf-8", "replace")).hexdigest()
-    made = tuple(_described(unit, unit.encode(), text, text_hash) for unit in stored)
+    canonical = imports.bundled(Source(given.path, _formatted(given)), others)
+    text_hash = sha256(canonical.encode("utf-8", "replace")).hexdigest()
+    text = imports.bundled(given, found.sources)
+    made = tuple(_described(unit, unit.encode(), text, text_hash) for unit in found.units)
     return Compiled(given, made, found.diagnostics.all(), found.trials)
 
 

@@ -312,9 +312,12 @@ class Definitions:
         found = self.fields(params)
         for name in ("name", "attempts", "message"):
             if name in found:
-                span = found.pop(name).name.span
-                message = f"every error has `.{name}`; leave it out"
-                self.diagnostics.error("RWF0120", message, span)
+                # A message is given like a field anyway. The others stay, so that their uses are right.
+                field_ = found.pop(name) if name == "message" else found[name]
+                way = "leave it out" if name == "message" else "give this field another name"
+                self.diagnostics.error(
+                    "RWF0120", f"every error has `.{name}`; {way}", field_.name.span
+                )
         return found
 
     # -------------------------------------------------------------- looking up

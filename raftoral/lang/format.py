@@ -1,4 +1,4 @@
-"""The canonical layout of a source: `raftoral fmt`, and the text that the registry keeps.
+"""The canonical layout of a source: `raftoral fmt`, and the text whose hash the registry keeps.
 
 The parse tree says where lines may break, the tokens say what is printed, and `layout` chooses. The
 answer depends on the tokens, the comments and the empty lines of a text and on nothing else of its
@@ -69,7 +69,7 @@ _SOFT: Final[dict[str, set[str]]] = {
     "comprehension item": {"each"},
     "each": {"if"},
     "for_stmt": {"fan"},
-    "retry_body": {"backoff", "jitter", "retry_on"},
+    "retry_body": {"backoff", "jitter", "retry_on", "retry_never"},
     "alternatives": {"|"},
 }
 _FLAT_SOFT: Final = frozenset({"comp_arg", "comprehension item", "each"})
@@ -79,7 +79,7 @@ _LEAVES: Final = frozenset(
 _STRENGTH: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
                     "%": "product", "or": "or", "and": "and", "??": "coalesce"}  # fmt: skip
 _CHAINS: Final = frozenset({"binary", "or_", "and_", "coalesce", "in_", "not_in"})
-_TIGHT: Final = frozenset({"named_type", "neg", "index", "pattern_literal"})
+_TIGHT: Final = frozenset({"named_type", "neg", "index", "slice", "slice item", "pattern_literal"})
 _NONE_BEFORE: Final = frozenset({",", ")", "]", ".", "?.", ":", "?", ".."})
 _NONE_AFTER: Final = frozenset({"(", "[", ".", "?.", "..", "..."})
 _CLOSING: Final = {"(": ")", "[": "]", "{": "}"}

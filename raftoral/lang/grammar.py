@@ -38,6 +38,8 @@ HUMAN: Final = {
     "STRING": "a text",
     "LONG_STRING": "a text",
     "PERCENT": "a percentage such as 20%",
+    "NEVER": "`never`",
+    "WHERE": "`where`",
     "CMP": "a comparison",
     "$END": "the end of the file",
 }

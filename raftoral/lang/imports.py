@@ -23,7 +23,7 @@ _MARK = re.compile(r'^#~ file "([^"\n]*)"\n', re.MULTILINE)
 
 
 def bundled(source: Source, imported: Mapping[str, Source]) -> str:
-    """Return the canonical text of a program: that of the file, and of all that it imports."""
+    """Return the text of a program: that of the file, and of all that it imports."""
     parts = [source.text]
     for path in sorted(imported):
         parts.append(f'#~ file "{path}"\n{imported[path].text}')

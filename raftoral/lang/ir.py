@@ -39,6 +39,9 @@ FUEL: Final = 1_000_000
 
 DEPTH_MAX: Final = 200
 
+INPUT: Final = "/"
+"""What no cell's path begins with. Among the cells of a query it holds the run's input, and ``/name`` is one field."""
+
 Node: TypeAlias = "list[Any]"
 
 
@@ -51,7 +54,8 @@ class Unit:
     as default. ``activities`` are ``[name, parameters, result, raises, idempotent]``, ``children``
     ``[name, version, parameters, result]``, ``updates`` ``[name, fields, result]``, ``queries``
     ``[name, type, cells, expression]``, ``functions`` ``[parameters, slots, block]``. ``spans``
-    holds line and column of each statement in the order of the text.
+    holds line and column of each statement in the order of the text. ``places`` holds, for each function,
+    ``[name, file, lines of its statements]``; it is empty in what is stored in a format before 3.
     """
 
     name: str
@@ -76,6 +80,7 @@ class Unit:
     doc: str = ""
     spans: tuple[int, ...] = ()
     variables: Node = ()  # type: ignore[assignment]
+    places: Node = ()  # type: ignore[assignment]
 
     def meaning(self) -> Node:
         """Return what the program means: everything but the side table."""
@@ -92,6 +97,7 @@ class Unit:
         from raftoral.codec import pack_record
 
         side = [self.path, self.doc, list(self.spans), list(self.variables)]
+        side += [self.places] if self.places else []
         return pack_record([self.meaning(), side])
 
 
@@ -176,6 +182,23 @@ def query_slots(cells: Node, expr: Any) -> int:
             case _:
                 pass
     return most
+
+
+def errors_read(*blocks: Node) -> set[str]:
+    """Return the errors whose fields a pattern takes from `outcome.Failed`.
+
+    Only a program that has such a pattern keeps the fields in its outcomes, as ``details``.
+    """
+    found, todo = set(), [*blocks]
+    while todo:
+        match todo.pop():
+            case ["error_fields", str(name), list()]:
+                found.add(name)
+            case list(parts) if parts[:1] != ["const"]:
+                todo += parts
+            case _:
+                pass
+    return found
 
 
 def damaged(what: str) -> CorruptionError:

@@ -20,7 +20,7 @@ from raftoral.lang.tree.definitions import Definitions
 from raftoral.lang.tree.tokens import Reading, reading
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.teaching.syntax import Explanation
@@ -48,11 +48,15 @@ def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> 
     return tree
 
 
-def explained(source: Source, judge: Callable[[str], set[int] | None] | None = None) -> Explanation:
+def explained(
+    source: Source,
+    judge: Callable[[str], set[int] | None] | None = None,
+    refuted: Collection[int] = (),
+) -> Explanation:
     """Return why a text that is `bounded` does not parse; it has no reports if the text does."""
     from raftoral.lang.teaching.syntax import Explanation  # Most texts never need it.
 
-    return Explanation(_parser(), parseable(source), judge)
+    return Explanation(_parser(), parseable(source), judge, refuted)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Span
 
-TRIES_MAX: Final = 60
-LETTERS_TRIED_MAX: Final = 200_000
+TRIES_MAX: Final = 150
+LETTERS_TRIED_MAX: Final = 400_000
 """How many changed texts are checked to find the causes of errors, and how long they are together."""
 
 
@@ -54,38 +54,79 @@ def read(source: Source, load: Callable[[str], Source | None] | None = None) -> 
         source, Diagnostics()
     ):
         return found
-    from raftoral.lang.symbols import Index
-    from raftoral.lang.teaching.meaning import taught
-
-    tries = iter(range(min(TRIES_MAX, LETTERS_TRIED_MAX // max(1, len(source.text)))))
-    is_heavy = any(one.code in ("RWF0218", "RWF0403", "RWF0404") for one in found.diagnostics.all())
-    is_heavy |= len(found.diagnostics) * len(source.text) > 2 * LETTERS_TRIED_MAX
-
-    def errors_of(text: str) -> list[Diagnostic] | None:
-        if is_heavy or next(tries, None) is None:
-            return None
-        again = checked(Source(source.path, text), load)
-        errors = [one for one in again.diagnostics.all() if one.severity == "error"]
-        return None if again.file is None else errors
-
-    def judge(text: str) -> set[int] | None:
-        errors = errors_of(text)
-        return (
-            None
-            if errors is None
-            else {
-                text.count("\n", 0, one.span.start) + 1 for one in errors if one.code != "RWF0232"
-            }
-        )
-
-    symbols = [] if found.file is None or is_heavy else Index(found.file, found.mentions).symbols
+    reports = _Teacher(source, load, found).reports()
     better = Diagnostics()
     with suppress(Enough):
-        for one in explained(source, judge).reports or taught(
-            source, found.diagnostics.all(), symbols, errors_of
-        ):
+        for one in reports:
             better.add(one)
     return changed(found, diagnostics=better)
+
+
+class _Teacher:
+    """Finds the causes of a source's errors by checking changed texts, within a bound on that work."""
+
+    def __init__(
+        self, source: Source, load: Callable[[str], Source | None] | None, found: Read
+    ) -> None:
+        self._source, self._load, self._found = source, load, found
+        self._left = min(TRIES_MAX, LETTERS_TRIED_MAX // max(1, len(source.text)))
+        self._known: dict[str, Read] = {}
+        self._weigh(found)
+
+    def _weigh(self, found: Read) -> None:
+        """Stop trying if a check has met a bound, or has very much to say."""
+        is_heavy = any(
+            one.code in ("RWF0218", "RWF0403", "RWF0404") for one in found.diagnostics.all()
+        )
+        if is_heavy or len(found.diagnostics) * len(self._source.text) > LETTERS_TRIED_MAX:
+            self._left = 0
+
+    def _tried(self, text: str) -> Read | None:
+        """Return what another text says; None if it does not parse, or no tries are left."""
+        if text not in self._known:
+            if not self._left:
+                return None
+            self._left -= 1
+            self._known[text] = checked(Source(self._source.path, text), self._load)
+        return None if self._known[text].file is None else self._known[text]
+
+    def _reports_of(self, text: str) -> tuple[Diagnostic, ...] | None:
+        found = self._tried(text)
+        return None if found is None else found.diagnostics.all()
+
+    def _wrong_lines(self, text: str) -> set[int] | None:
+        if (reports := self._reports_of(text)) is None:
+            return None
+        wrong = (one for one in reports if one.severity == "error" and one.code != "RWF0232")
+        return {text.count("\n", 0, one.span.start) + 1 for one in wrong}
+
+    def _taught(self, source: Source, found: Read) -> list[Diagnostic]:
+        from raftoral.lang.symbols import Index
+        from raftoral.lang.teaching.meaning import taught
+
+        symbols = Index(found.file, found.mentions).symbols if found.file and self._left else []
+        return [*taught(source, found.diagnostics.all(), symbols, self._reports_of)]
+
+    def _errors_behind(self, text: str) -> tuple[Source, list[Diagnostic]]:
+        """Return a text with corrected syntax, and its errors."""
+        mended = Source(self._source.path, text)
+        if (found := self._tried(text)) is None:
+            return mended, []
+        self._weigh(found)
+        return mended, [one for one in self._taught(mended, found) if one.severity == "error"]
+
+    def reports(self) -> list[Diagnostic]:
+        """Return one report for each cause."""
+        from raftoral.lang.teaching.behind import independent, refuted
+
+        syntax = explained(self._source, self._wrong_lines)
+        if not syntax.reports:
+            return self._taught(self._source, self._found)
+        mended, errors = self._errors_behind(syntax.text)
+        if lines := refuted(syntax.guesses(), mended, errors):
+            syntax = explained(self._source, self._wrong_lines, lines)
+            mended, errors = self._errors_behind(syntax.text)
+        return [*syntax.reports, *independent(syntax.guesses(), self._source, mended, errors)]
 
 
 def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.lang.diagnostics import Diagnostic, Label
+from raftoral.lang.diagnostics import Diagnostic, Fix, Label
 from raftoral.lang.fixing import applied
 
 if TYPE_CHECKING:
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Source
 
 _LINE_MAX = 160
+_LINES_MAX = 6
 
 
 def render(one: Diagnostic, source: Source) -> str:
@@ -55,12 +56,25 @@ def render(one: Diagnostic, source: Source) -> str:
 
 
 def _corrected(one: Diagnostic, source: Source) -> list[str]:
-    """Return the line as the first fix of an error leaves it."""
+    """Return the lines as the first fix of an error leaves them."""
     if not one.fixes or one.severity != "error":
         return []
-    number = source.place(one.fixes[0].edits[0].span.start)[0]
-    line = applied(source.text, one.fixes[:1])[0].split("\n")[number - 1].strip()
-    return [f"write `{line}`" if line else "remove it"] if len(line) <= _LINE_MAX else []
+    edits = one.fixes[0].edits
+    numbers = sorted({source.place(each.span.start)[0] for each in edits})
+    shown = []
+    for number in numbers[:_LINES_MAX]:
+        own = tuple(each for each in edits if source.place(each.span.start)[0] == number)
+        count = 1 + sum(each.text.count("\n") for each in own)
+        lines = applied(source.text, [Fix("", own)])[0].split("\n")[number - 1 :][:count]
+        lines = [line.strip() for line in lines]
+        if max(map(len, lines)) <= _LINE_MAX:
+            words = "write " + ", and below it ".join(f"`{line}`" for line in lines)
+            place = f"in line {number}, " * (
+                number != source.place(one.span.start)[0] and bool(shown)
+            )
+            shown.append(place + (words if any(lines) else "remove it"))
+    more = len(numbers) - _LINES_MAX
+    return shown + [f"and the same in {more} more lines"] * (more > 0)
 
 
 def harmless(line: str) -> str:

@@ -261,9 +261,9 @@ class Index:
                 self._children(node)
             case ast.RetryPolicy(_, name_):
                 self._refer(name_.text, name_.span, "policy")
-            case ast.Retry(_, _, backoff, _, only):
+            case ast.Retry(_, _, backoff, _, only, never):
                 self._walk(backoff)
-                for one in only:
+                for one in (*only, *never):
                     self._refer(one.text, one.span, "error")
             case ast.Comprehension():
                 self._comprehension(node)
@@ -317,7 +317,7 @@ class Index:
                 self._walk((args, clauses))
             case ast.ChildStmt(_, _, name_, type_, child, _, args):
                 self._refer(child.text, child.span, "workflow")
-                self._walk(type_)
+                self._walk((type_, node.timeout))
                 self._arguments("workflow", child.text, args)
                 self._declare("result", name_, node, here)
             case ast.Restart(_, args, _):
@@ -339,7 +339,7 @@ class Index:
                 self._use(source.text, source.span)
                 self._walk((timeout, otherwise))
                 self._declare("result", name_, node, here)
-                self._walk(answer)
+                self._walk((answer, node.where))
             case _:
                 return False
         return True
@@ -352,7 +352,7 @@ class Index:
                 self._use(source.text, source.span)
                 self._blocks.append({})
                 self._declare("result", name_, node, Span(node.span.start, block.span.end))
-                self._walk(answer)
+                self._walk((answer, node.where))
                 self._block(block)
                 self._blocks.pop()
             case ast.For(_, index, variable_, source_, by, fan, block):

@@ -12,6 +12,7 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError
 from raftoral.lang.ir import (
     DEPTH_MAX,
+    INPUT,
     IR_VERSION,
     MEANING,
     Unit,
@@ -71,6 +72,8 @@ _EFFECTS: Final[dict[str, tuple[str, ...]]] = {
     "compute": ("slot?", "text?", "activity_name", "exprs", "options", "undo?"),
     "call": ("slot?", "text?", "text", "count", "pairs"),
     "start": ("slot?", "text?", "text", "count", "pairs", "text"),
+    "call_within": ("slot?", "text?", "text", "count", "pairs", "expr"),
+    "now": ("slot?", "text?"),
     "restart": ("pairs",),
     "renew": ("pairs",),
     "callback": ("slot", "text", "type", "expr?", "expr?"),
@@ -78,6 +81,7 @@ _EFFECTS: Final[dict[str, tuple[str, ...]]] = {
     "until": ("expr",),
     "await": ("text", "source"),
     "receive": ("slot?", "text", "expr", "block?"),
+    "receive_where": ("slot", "text", "expr", "expr?", "block?"),
     "log": ("expr",),
     "saga": ("block",),
     "undo": (),
@@ -87,6 +91,14 @@ _EFFECTS: Final[dict[str, tuple[str, ...]]] = {
     "race": ("slot?", "text?", "ways"),
 }
 
+_NEW_STATEMENTS: Final = {
+    "renew": ("on newest", 2),
+    "call_within": ("call ... timeout", 3),
+    "now": ("now()", 3),
+    "receive_where": ("await ... where", 3),
+}
+"""How a source spells them, and the first format that has them."""
+
 
 def decode(data: bytes) -> Unit:
     """Return the program of stored bytes; `CorruptionError` if they are not one."""
@@ -95,10 +107,10 @@ def decode(data: bytes) -> Unit:
             raise CorruptionError(
                 f"the program has IR version {version!r:.20}; this build reads {IR_VERSION}"
             )
-        case [[_, *meaning], [str(path), str(doc), list(spans), list(variables)]] if len(
-            meaning
-        ) == len(MEANING):
-            fields: list[Any] = [*meaning, path, doc, tuple(spans), variables]
+        case [[_, *meaning], [str(path), str(doc), list(spans), list(variables), *places]] if len(
+            places
+        ) <= 1 and len(meaning) == len(MEANING):
+            fields: list[Any] = [*meaning, path, doc, tuple(spans), variables, *places]
             unit = Unit(*fields)
         case _:
             raise damaged("the program")
@@ -109,11 +121,11 @@ def decode(data: bytes) -> Unit:
     return unit
 
 
-def new_forms(data: bytes) -> list[str]:
-    """Return the forms in a stored program that release 0.2 cannot read, as a source spells them."""
+def new_forms(data: bytes, cluster_format: int = 1) -> list[str]:
+    """Return the forms in a stored program that nodes of that format cannot read, as a source spells them."""
     reader = _Reader(decode(data))
     reader.check()
-    return sorted(reader.new_forms)
+    return sorted(form for form, since in reader.new_forms if since > cluster_format)
 
 
 def _is(value: Any, kind: type) -> Any:
@@ -140,7 +152,7 @@ class _Reader:
         self.effects = False
         self.depth = 0
         self.statements = 0
-        self.new_forms: set[str] = set()
+        self.new_forms: set[tuple[str, int]] = set()
         self.children: set[tuple[str, int]] = set()
         self.activities = _names(unit.activities)
         self.records = _names(unit.records)
@@ -163,9 +175,12 @@ class _Reader:
         self.children = {(name, version) for name, version, _, _ in unit.children}
         self.each(self.update_of, unit.updates)
         self.each(self.text, unit.search)
+        sizes = []
         for number, function in enumerate(_is(unit.functions, list)):
-            self.functions = number
+            self.functions, self.statements = number, 0
             self.function(function)
+            sizes.append(self.statements)
+        self.places(sizes)
         self.functions = len(unit.functions)
         self.each(self.query, unit.queries)
         self.effects = True
@@ -175,6 +190,19 @@ class _Reader:
         self.statements = 0
         self.block(unit.body)
         self.side_table()
+
+    def places(self, sizes: list[int]) -> None:
+        """Check the lines of functions, which have so many statements."""
+        if self.unit.places == ():  # type: ignore[comparison-overlap]
+            return
+        if len(_is(self.unit.places, list)) != len(sizes):
+            raise damaged("the table of functions")
+        for place, size in zip(self.unit.places, sizes, strict=True):
+            match place:
+                case [str(), str(), list(lines)] if len(lines) == size:
+                    self.each(self.count, lines)
+                case _:
+                    raise damaged("the table of functions")
 
     def side_table(self) -> None:
         unit = self.unit
@@ -244,6 +272,8 @@ class _Reader:
             case [str(), kind, cells, expr]:
                 self.type(kind)
                 self.each(self.text, cells)
+                if any(name.startswith(INPUT) for name in cells):
+                    self.new_forms.add(("query ... = input", 3))
                 self.slots = query_slots(cells, expr)
                 if self.slots > _SLOTS_MAX:
                     raise damaged("a query")
@@ -302,6 +332,8 @@ class _Reader:
     def primitive(self, name: Any) -> None:
         if _is(name, str) not in PRIMITIVES:
             raise damaged(f"operation {name!r:.30}")
+        if name == "slice":
+            self.new_forms.add(("xs[a:b]", 3))
 
     def function_number(self, number: Any) -> None:
         if not 0 <= _is(number, int) < self.functions:
@@ -328,10 +360,15 @@ class _Reader:
             self.statements += 1
             table = _STATEMENTS | _EFFECTS if self.effects else _STATEMENTS
             operation = self.node(statement, table)
-            if operation in ("call", "start") and tuple(statement[3:5]) not in self.children:
+            if (
+                operation in ("call", "call_within", "start")
+                and tuple(statement[3:5]) not in self.children
+            ):
                 raise damaged("a child")
-            if operation == "renew":
-                self.new_forms.add("on newest")
+            if operation == "await" and statement[2][0] == "signal" and statement[2][3:]:
+                raise damaged("what is waited for")
+            if operation in _NEW_STATEMENTS:
+                self.new_forms.add(_NEW_STATEMENTS[operation])
 
     def arms(self, arms: Any) -> None:
         for arm in _is(arms, list):
@@ -369,6 +406,9 @@ class _Reader:
             case ["record", list(fields)] | ["case", str(), list(fields)]:
                 for _, inner in pairs_of(fields):
                     self.pattern(inner)
+            case ["error_fields", str(), list(fields)]:
+                self.new_forms.add(("outcome.Failed(name: ..., field)", 3))
+                self.pattern(["record", fields])
             case _:
                 raise damaged("a pattern")
         self.depth -= 1
@@ -404,7 +444,7 @@ class _Reader:
             case []:
                 return []
             case [[str(name), by]] if is_key(name):
-                self.new_forms.add("compute ... limit")
+                self.new_forms.add(("compute ... limit", 2))
                 return [by]
             case _:
                 raise damaged("the queue of a compute")
@@ -420,6 +460,10 @@ class _Reader:
                     if span is not None:
                         self.expr(span)
                 self.each(self.text, only)
+            case [*rest, list(never)] if len(rest) == 6:
+                self.new_forms.add(("retry ... never", 3))
+                self.policy(rest)
+                self.each(self.text, never)
             case _:
                 raise damaged("a retry policy")
 
@@ -442,6 +486,10 @@ class _Reader:
                 pass
             case ["signal", str(), slot]:
                 self.slot(slot)
+            case ["signal", str(), slot, condition]:
+                self.new_forms.add(("on ... where", 3))
+                self.slot(slot)
+                self.expr(condition)
             case ["update", str(), slot, answer]:
                 self.slot(slot)
                 if answer is not None:
@@ -489,7 +537,7 @@ class _Reader:
                 case ["branch", str(), block]:
                     pass
                 case ["until", time, block]:
-                    self.new_forms.add("after until")
+                    self.new_forms.add(("after until", 2))
                     self.expr(time)
                 case ["after", pause, block]:
                     self.expr(pause)

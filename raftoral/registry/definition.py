@@ -52,6 +52,11 @@ class Definition:
 
     def in_format(self, format_: int) -> Definition:
         """Return this code as a cluster of that format stores it: before 3, as release 0.3 defines it."""
+        if format_ < 3 and self.kind == "rwf":
+            from raftoral.lang.verify import decode
+
+            unit = decode(self.ir)
+            return replace(self, ir=replace(unit, places=[]).encode()) if unit.places else self
         if format_ >= 3 or not self.reach:
             return self
         interface = Interface.of(self)

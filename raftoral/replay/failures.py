@@ -128,7 +128,8 @@ def ended_by(error: BaseException, rules: Rules) -> Failure:
     passed_on = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
     if passed_on or not rules.explains_failures or isinstance(error, Cancelled):
         return _passed_on(error, rules)
-    return _with_origin(failure_of(error, None, rules), "", _classes(error), traceback_of(error))
+    where = _storable(error.where, WHERE_MAX) if isinstance(error, WorkflowFailed) else ""
+    return _with_origin(failure_of(error, None, rules), where, _classes(error), traceback_of(error))
 
 
 def raised(

@@ -39,6 +39,8 @@ class Rules:
     """Whether a ``BadResult`` records that its activity has done its work, so that a saga can compensate it."""
     keys_are_data: bool = True
     """Whether `.rwf` takes the idempotency keys and keys of queues that Python takes; else only step names."""
+    counts_from_end: bool = True
+    """Whether `xs[-1]` of `.rwf` is the last item; else it is out of range."""
 
 
 CURRENT: Final = Rules(number=1, format=3)
@@ -52,6 +54,7 @@ EARLIER: Final = Rules(
     long_fan_outs=False,
     marks_done=False,
     keys_are_data=False,
+    counts_from_end=False,
 )
 """The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from there is finished."""
 

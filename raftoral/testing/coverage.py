@@ -66,7 +66,6 @@ class Coverage:
     def covered(self) -> list[Covered]:
         """Return what was reached so far, by workflow; lines are those of the text that was given."""
         source = self._compiled.source
-        # What is stored counts the lines of its canonical text, a bundle's too, which is that text.
         tree = parse(source, Diagnostics())
         assert tree is not None, "it was compiled"
         bodies = {

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, RaftoralError, UsageError, WorkflowFailed
@@ -18,7 +18,7 @@ from raftoral.lang.evaluate.expressions import Around, expression
 from raftoral.lang.evaluate.frames import Meter, Shared, Sound
 from raftoral.lang.evaluate.program import Compiler, load
 from raftoral.lang.evaluate.run import queries_of
-from raftoral.lang.ir import FUEL, Unit
+from raftoral.lang.ir import FUEL, INPUT, Unit
 from raftoral.lang.primitives import same, text
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.replay.context import current
@@ -438,7 +438,9 @@ class _Trying:
             made = (given for name, given in calls if name == count.name)
             frame[count.slot - 1] = sum(self.selects(count.wanted, given) for given in made)
         for slot, name in one.queries:
-            frame[slot - 1] = queries_of(self.ir)[name](cells)
+            frame[slot - 1] = queries_of(self.ir)[name](
+                cells | {INPUT: cast("RunStarted", events[0]).input}
+            )
         return frame
 
     def check_failure(self, one: Expectation, last: RunEnded, failure: str | None) -> None:

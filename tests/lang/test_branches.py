@@ -195,7 +195,7 @@ def test_5_what_a_compensation_is_given_is_fixed_when_its_step_is_done() -> None
     assert events[-3:] == [
         "ActivityEnded undo/x[1]/y = a.undo(22) -> None",
         "ActivityEnded undo/x[0]/y = a.undo(11) -> None",
-        "RunEnded failed Bad {'x': 3}",
+        "RunEnded failed Bad {'x': 3} at test.rwf:14",
     ]
 
 

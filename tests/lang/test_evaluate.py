@@ -96,7 +96,7 @@ def test_an_expression_has_an_exact_value(expression: str, kind: str, value: Any
         ("x / 0", "decimal", "DivisionByZero"),
         ("0 / 0", "decimal", "DivisionByZero"),
         ("[1][x]", "int", "OutOfRange"),
-        ("[1][-1]", "int", "OutOfRange"),
+        ("[1][-2]", "int", "OutOfRange"),
         ("max([y for y in [1] if y > 2])", "int", "Empty"),
         ("sum(k for k in [m])", "money", ""),
         ("sum(k for k in [m] if false)", "money", "Empty"),

@@ -64,9 +64,9 @@ class Python(_Trying):
         children = [one for one in _definitions(self.compiled, trial) if one.name != trial.workflow]
         return World(Registry(workflows=own), definitions=children, mocks=mocks)
 
-    def frame(self, last: RunEnded, failure: str | None, elapsed: int) -> list[Any]:
+    def frame(self, one: Any, outcome: list[Any]) -> list[Any]:
         """Return what the expectations see: plain data, as the language has it."""
-        return [*map(flat, super().frame(last, failure, elapsed))]
+        return [*map(flat, super().frame(one, outcome))]
 
 
 def told(events: tuple[Event, ...]) -> list[object]:

@@ -51,7 +51,7 @@ def test_the_first_program_of_the_reference(
     true = re.sub(r"(?s)(?<=\$ raftoral check remind.rwf\n).+?(?=```)", checked, page.read_text())
     if rewrite:
         page.write_text(true)
-    assert (page.read_text(), codes) == (true, [1, 1, 0])
+    assert (page.read_text(), codes) == (true, [1, 0])
 
 
 def test_the_formatter_does_not_join_an_unfinished_line_with_the_next(tmp_path: Path) -> None:

@@ -143,8 +143,14 @@ def test_no_message_speaks_of_a_terminal_of_the_grammar() -> None:
         ("3.5 <= any_price", "an amount has its currency: `9.99EUR`"),
         ("tip + 1 > tip", 'write `if tip + 1CHF > tip { log "x" }`'),
         ("span < 90", "a duration has its units: `90s`, `1h30m`"),
-        ("price * price == price", ""),
-        ("count // span > 1", ""),
+        (
+            "price * price == price",
+            "amounts have `+ -` and comparisons, `* /` by a number, and `money / money`",
+        ),
+        (
+            "count // span > 1",
+            "durations have `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
+        ),
     ],
 )
 def test_a_bare_number_is_told_what_it_lacks(condition: str, mends: str) -> None:
@@ -155,6 +161,4 @@ def test_a_bare_number_is_told_what_it_lacks(condition: str, mends: str) -> None
     )
     said = shown(text)
     assert said.count("error[RWF0213]") == 1
-    assert [line.strip() for line in said.splitlines() if "= help" in line] == (
-        [f"= help: {mends}"] if mends else []
-    )
+    assert [line.strip() for line in said.splitlines() if "= help" in line] == [f"= help: {mends}"]

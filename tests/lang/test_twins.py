@@ -133,6 +133,9 @@ def test_both_languages_yield_the_same_effects(
     answers = {**RESULTS, **changes}
     rwf_events, rwf_asked = story(rwf_start(), order, answers, list(signals))
     py_events, py_asked = story(python_start(), order, answers, list(signals))
+    end = rwf_events[-1]
+    if status == "failed" and str(end.value[-1]).startswith("order.rwf:"):
+        rwf_events[-1] = end._replace(value=end.value[:3])  # Only the language records this line.
     assert rwf_events == py_events
     assert [str(one) for one in rwf_asked if not isinstance(one, tuple)] != [None]
     assert [one for one in rwf_asked if isinstance(one, tuple)] == [

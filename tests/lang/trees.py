@@ -688,6 +688,9 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.Deadline: lambda n: f"deadline {_group(n.value)}",
     ast.Heartbeat: lambda n: f"heartbeat {_group(n.value)}",
     ast.Key: lambda n: f"key {_group(n.value)}",
+    ast.Slice: lambda n: "{}[{}:{}]".format(
+        _group(n.base), *("" if end is None else write(end) for end in (n.start, n.end))
+    ),
     ast.AtMostOnce: lambda n: "at_most_once",
     ast.Limit: lambda n: f'limit "{n.queue}"' + (f" by {_group(n.by)}" if n.by else ""),
     ast.Compensate: lambda n: f"compensate {n.activity.text}{_args(n.args)}{_clauses(n.clauses)}",

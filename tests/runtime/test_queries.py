@@ -81,6 +81,23 @@ def test_a_query_sees_the_committed_cells_while_the_run_goes_on_and_after() -> N
     asyncio.run(main())
 
 
+def test_a_query_of_the_language_reads_the_input() -> None:
+    """Beside the checkpoints, and with its defaults."""
+    text = """workflow w version 1 (price: money<EUR>, parts: int = 2) {
+      query left -> string = "{price / parts} {state}"
+      checkpoint state = "due"
+    }"""
+
+    async def main() -> None:
+        async with Node(listen=_address()) as node:
+            await node.deploy(text)
+            await node.start_run("w", {"price": "8.00EUR"}, id="r")
+            await node.wait("r", 10)
+            assert await node.query("r", "left") == "4.00EUR due"
+
+    asyncio.run(main())
+
+
 async def _settled(node: Node, number: int) -> None:
     """Wait until the cell ``done`` was set that often, then ask."""
     seen = 0

@@ -19,9 +19,8 @@ from raftoral.testing.world import World
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.trials import Expectation, Trial
     from raftoral.lang.compile import Compiled
-    from raftoral.replay.history import RunEnded
 
 FOLDER = asset("workflows") / "patterns"
 
@@ -80,9 +79,9 @@ class InPython(_Trying):
         found = super().value(node, frame)
         return as_class(found) if frame is None else found
 
-    def frame(self, last: RunEnded, failure: str | None, elapsed: int) -> list[Any]:
+    def frame(self, one: Expectation, outcome: list[Any]) -> list[Any]:
         """Return what the expectations see."""
-        return super().frame(last._replace(value=as_case(flat(last.value))), failure, elapsed)
+        return super().frame(one, [as_case(flat(outcome[0])), *outcome[1:]])
 
 
 NAMES = sorted(path.stem for path in FOLDER.glob("*.rwf"))

@@ -42,6 +42,7 @@ class Retry:
     backoff: Backoff | None
     jitter_percent: int
     only: tuple[Ident, ...]
+    never: tuple[Ident, ...] = ()
 
 
 @node
@@ -140,6 +141,7 @@ class ChildStmt:
     version: int | None
     args: tuple[Arg, ...]
     close: Ident | None
+    timeout: Expr | None = None
 
 
 @node
@@ -163,7 +165,7 @@ class Sleep:
 
 @node
 class Await:
-    """``await source as v answer e timeout e else { ... }``.
+    """``await source as v where c answer e timeout e else { ... }``.
 
     ``source`` is a signal, an update (which is answered) or a callback.
     """
@@ -174,6 +176,7 @@ class Await:
     answer: Expr | None
     timeout: Expr | None
     otherwise: Block | None
+    where: Expr | None = None
 
 
 @node

@@ -64,6 +64,16 @@ class Subscript:
 
 
 @node
+class Slice:
+    """``base[start:end]``; either may be left out."""
+
+    span: Span
+    base: Expr
+    start: Expr | None
+    end: Expr | None
+
+
+@node
 class Arg:
     """One argument, by position (``name`` is None) or by name."""
 
@@ -189,7 +199,7 @@ class Comprehension:
 
 Expr: TypeAlias = (
     "Literal | Text | Name | TypeName | Member | Subscript | Call | Unary | Binary | IsNone"
-    " | IsShape | Decode | Choice | ListOf | MapOf | Update | Comprehension"
+    " | Slice | IsShape | Decode | Choice | ListOf | MapOf | Update | Comprehension"
 )
 
 

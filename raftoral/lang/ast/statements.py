@@ -239,6 +239,7 @@ class OnArm:
     name: Ident | None
     answer: Expr | None
     block: Block
+    where: Expr | None = None
 
 
 @node

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.lang import ast
 from raftoral.lang.check import constants
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import did_you_mean
+from raftoral.lang.diagnostics import Edit, Fix, did_you_mean
+from raftoral.lang.source import Span
 from raftoral.lang.types import show
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftoral.lang import ast
     from raftoral.lang.check.expressions import Expressions
     from raftoral.lang.check.nodes import Node
     from raftoral.lang.definitions import Field
-    from raftoral.lang.source import Span
 
 
 def arguments(
@@ -32,13 +32,10 @@ def arguments(
     """Return the IR of all arguments in the order of ``params``, defaults filled in unless ``partial``."""
     names = list(params)
     given: dict[str, Node] = {}
+    if named:
+        args = _named(c, args, names, what)
     reports = len(c.diagnostics)
     for place, arg in enumerate(args):
-        if arg.name is None and named:
-            c.expr(arg.value)
-            label = f"write `{names[place]}: ...`" if place < len(names) else "too many"
-            c.error("RWF0203", f"the fields of {what} are given by name", arg.span, label)
-            continue
         if arg.name is None and place >= len(names):
             c.expr(arg.value)
             message = f"{what} takes {len(names)} argument{'s' if len(names) != 1 else ''}"
@@ -60,6 +57,24 @@ def arguments(
     ):  # Else a wrong one may be what is missing.
         _fill(c, given, params, what, span)
     return [given.get(name) or const(None) for name in names]
+
+
+def _named(c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str) -> list[ast.Arg]:
+    """Return the arguments with the names that they lack, after one report for all of those."""
+    found, edits = [], []
+    for place, arg in enumerate(args):
+        if arg.name is not None or place >= len(names):
+            found.append(arg)
+            continue
+        own = arg.value.name if isinstance(arg.value, ast.Name) else ""
+        name = ast.Ident(arg.span, own if own in names else names[place])
+        found.append(ast.Arg(arg.span, name, arg.value))
+        edits.append(Edit(Span(arg.span.start, arg.span.start), f"{name.text}: "))
+    if edits:
+        first = next(arg.span for arg in args if arg.name is None)
+        message, fix = f"the fields of {what} are given by name", Fix("name them", tuple(edits))
+        c.diagnostics.error("RWF0203", message, first, f"write `{edits[0].text}...`", fixes=(fix,))
+    return found
 
 
 def _fill(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftoral.lang import ast
 from raftoral.lang.check import branches, children, control, loops, steps, waits
-from raftoral.lang.check.expressions import Expressions
+from raftoral.lang.check.expressions import STEADY, Expressions
 from raftoral.lang.check.giving import Giving
-from raftoral.lang.diagnostics import Label, did_you_mean, replacing
+from raftoral.lang.diagnostics import Diagnostics, Enough, Label, did_you_mean, inserting, replacing
 from raftoral.lang.scope import ROLES, Scope, Variable
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from raftoral.lang.ast import Ident
     from raftoral.lang.check.nodes import Checked, Node
     from raftoral.lang.definitions import Activity, Child, Definitions, Field
-    from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.scope import Role
 
 BLOCK_DEPTH_MAX: Final = 32
@@ -78,6 +77,10 @@ class Body(Expressions):
         """The records that signals carry."""
         self.known_at_end = self.known
         """What was known at the end of the last block. ``slot.=`` says that a variable was given a value."""
+        self.unsteady: dict[int, Span] = {}
+        """Where variables are assigned what may be none, by their slots."""
+        self.untold: dict[Span, tuple[ast.Ident, Type, Type | None]] = {}
+        """Variables whose first value does not tell their type: name, its type, and what is assigned later."""
         self.number = 0
         self.spans: list[Span] = []
         self.block_depth = 0
@@ -138,7 +141,11 @@ class Body(Expressions):
         """Forget what tests have shown of the variables that are assigned anywhere in a piece of code."""
         if self.known:
             slots = {str(one.slot) for name in _assigned(node) if (one := self.scope.find(name))}
-            self.known = frozenset(key for key in self.known if key.partition(".")[0] not in slots)
+            self.known = frozenset(
+                key
+                for key in self.known
+                if key.partition(".")[0] not in slots or key.endswith(STEADY)
+            )
 
     def close_block(self) -> None:
         """Forget the variables of the innermost block; note how far they were in sight."""
@@ -211,7 +218,19 @@ class Body(Expressions):
         )
 
     def finish(self) -> None:
-        """Warn about what is never used, once the whole body is known."""
+        """Report what shows only once the whole body is known, such as what is never used."""
+        self.report_untold()
+        for slot, span in self.trusted:
+            if slot in self.unsteady:
+                self.diagnostics.error(
+                    "RWF0211",
+                    "this may be none, and a value is needed here",
+                    span,
+                    labels=(Label(self.unsteady[slot], "it is assigned what may be none"),),
+                    help=(
+                        "give a value for none: `... ?? value`, or test it with `is none` again",
+                    ),
+                )
         for variable in self.scope.everything:
             name = variable.name
             if variable.last < 0:
@@ -228,6 +247,30 @@ class Body(Expressions):
                     help_ = (f"hand `{name.text}.token` to an activity, then `await` it",)
                 message = f"the result `{name.text}` is never used"
                 self.diagnostics.warning("RWF0501", message, name.span, help=help_)
+
+    def report_untold(self) -> None:
+        """Report the variables that need a type, with the one that their assignments show."""
+        for name, first, later in self.untold.values():
+            self.diagnostics.error(
+                "RWF0219",
+                f"what `{name.text}` may hold cannot be told from {show(first)}",
+                name.span,
+                "write its type",
+                help=() if later else (f"`{name.text}: list<string> = []`, for example",),
+                fixes=inserting(name.span.end, f": {show(later)}") if later else (),
+            )
+
+    def learn(self, variable: Variable, value: ast.Expr) -> None:
+        """Note the type that an assignment shows of a variable that lacks one."""
+        name, first, later = self.untold[variable.name.span]
+        kept, kind = self.diagnostics, UNKNOWN
+        variable.type, self.diagnostics = first, Diagnostics()
+        with suppress(Enough):
+            kind = self.expr(value)[0]
+        variable.type, self.diagnostics = UNKNOWN, kept
+        shared = common(first, kind)
+        if later is None and shared not in (None, UNKNOWN) and not _is_open(shared or NEVER):
+            self.untold[name.span] = name, first, shared
 
     def missing_return(self, block: ast.Block) -> None:
         """Report that the end of the body is reached without a value."""
@@ -248,6 +291,12 @@ class Body(Expressions):
         if word is not None:
             if self.pure:
                 self.impure(node.span, word)
+                for name in _declared(ast.Block(node.span, (node,))):
+                    self.declare(
+                        ast.Ident(node.span, name),
+                        UNKNOWN,
+                        "checkpoint" if word == "checkpoint" else "compute",
+                    ).used = True
                 return None, False
             self.effects += 1
         if isinstance(node, _DECLARATIONS):
@@ -346,13 +395,7 @@ class Body(Expressions):
             return kind, self.value(node.value, kind, what, node.type.span)
         kind, ir = self.untested(node.value) if changes else self.expr(node.value)
         if changes and _is_open(kind):
-            self.diagnostics.error(
-                "RWF0219",
-                f"what {what} may hold cannot be told from {show(kind)}",
-                node.name.span,
-                "write its type",
-                help=(f"`{node.name.text}: list<string> = []`, for example",),
-            )
+            self.untold[node.name.span] = node.name, kind, None
             kind = UNKNOWN
         if isinstance(kind, CallbackType):
             self.error("RWF0215", "a callback stays under its own name", node.value.span)
@@ -373,11 +416,15 @@ class Body(Expressions):
             self.expr(node.value)
             self.unknown_target(name)
             return None
+        if variable.name.span in self.untold:
+            self.learn(variable, node.value)
         kind, ir = self.expr(node.value, variable.type)
         self.must_fit(node.value, kind, variable.type, f"`{name.text}`", variable.name.span)
         self.forget(node)
         if isinstance(variable.type, OptionalType) and fits(kind, variable.type.item):
-            self.known |= {f"{variable.slot}.="}
+            self.known |= {f"{variable.slot}.=", f"{variable.slot}{STEADY}"}
+        else:
+            self.unsteady.setdefault(variable.slot, node.span)
         if variable.role in ("var", "checkpoint") and variable.branch != self.scope.branch:
             self.diagnostics.error(
                 "RWF0320",

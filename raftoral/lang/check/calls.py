@@ -15,6 +15,7 @@ from raftoral.lang.source import Span
 from raftoral.lang.types import (
     BOOL,
     STRING,
+    TIMESTAMP,
     UNKNOWN,
     ErrorType,
     ListType,
@@ -80,6 +81,12 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
     visit_args(c, node)
     if name in c.definitions.activities:
         return effect_in_expression(c, span, name)
+    if name == "now":
+        message, label = (
+            "reading the clock is a step, and expressions have none",
+            "`compute t = now()`",
+        )
+        return TIMESTAMP, c.error("RWF0301", message, span, label)[1]
     if f"signal {name}" in c.shapes:
         return c.error(
             "RWF0301",
@@ -150,7 +157,11 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
     if name == "range" and len(nodes) == 1:
         nodes.insert(0, const(0))
     try:
-        meaning = rule(types)
+        try:
+            meaning = rule(types)
+        except Misfit:
+            types = [c.settled(arg.value, kind) for arg, kind in zip(node.args, types, strict=True)]
+            meaning = rule(types)
     except Misfit as misfit:
         maybe = any(isinstance(each, OptionalType) for each in types)
         return c.error(
@@ -238,7 +249,7 @@ _HINTS: Final = {
     "zip": "write `[... ys[i] for i, x in xs]`",
     **dict.fromkeys(
         ("now", "Now", "utcnow", "today", "time"),
-        "a workflow has no clock: use `self.started`, or an activity: `compute t = clock.now()`",
+        "reading the clock is a step: `compute t = now()`; the run's start is `self.started`",
     ),
     **dict.fromkeys(
         ("uuid", "uuid4", "random", "randint", "randomUUID"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.lang.check import certain
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.diagnostics import did_you_mean
 from raftoral.lang.types import NOTHING, STRING, UNKNOWN, Type, fits, show
@@ -38,6 +39,10 @@ def child(b: Body, node: ast.ChildStmt) -> Node | None:
             shown = "the id of the child, a string" if node.detached else show(found.result)
             message = f"`{'start' if node.detached else 'call'}` gives {shown}, not {show(kind)}"
             b.error("RWF0210", message, node.type.span)
+    timeout = None if node.timeout is None else certain.limit(b, node.timeout, "a timeout")
+    if node.timeout is not None and node.detached:
+        message = "`start` does not wait, so it has no timeout"
+        b.error("RWF0220", message, node.timeout.span, "`timeout` belongs to `call`")
     slot = key = None
     if node.name is not None:
         if kind == NOTHING:
@@ -50,6 +55,8 @@ def child(b: Body, node: ast.ChildStmt) -> Node | None:
     if node.close is not None:
         message = "a child that is waited for is cancelled with its parent"
         b.error("RWF0220", message, node.close.span, "`close` belongs to `start`")
+    if timeout is not None:
+        return ["call_within", slot, key, name, found.version, pairs, timeout]
     return ["call", slot, key, name, found.version, pairs]
 
 

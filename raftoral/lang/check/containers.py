@@ -134,6 +134,21 @@ def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node |
     return c.value(entry.value, field.type, f"field `{entry.key.text}`", declared)
 
 
+def sliced(c: Expressions, node: ast.Slice) -> Typed:
+    """Return the type and IR of ``xs[start:end]``."""
+    kind, base = c.expr(node.base)
+    ends = [
+        const(None) if end is None else c.value(end, INT, "an end of a slice")
+        for end in (node.start, node.end)
+    ]
+    kind = c.settled(node.base, kind)
+    if isinstance(kind, OptionalType):
+        return c.error("RWF0211", "this may be none", node.base.span, "test it before")
+    if not isinstance(kind, ListType) and kind not in (STRING, UNKNOWN):
+        return c.error("RWF0210", f"lists and texts have slices, {show(kind)} has none", node.span)
+    return kind, do("slice", base, *ends)
+
+
 def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
     """Return the type and IR of a comprehension."""
     index, kind, source = gone_through(c, node.index, node.source)
@@ -163,6 +178,7 @@ def gone_through(
 ) -> tuple[Type, Type, Node]:
     """Return the type of the index and the items, and the IR, of something to go through."""
     kind, ir = c.expr(node)
+    kind = c.settled(node, kind)
     if isinstance(kind, ListType):
         return INT, kind.item, ir
     if isinstance(kind, MapType):

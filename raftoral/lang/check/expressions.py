@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, assert_never
 
 from raftoral.lang import ast
 from raftoral.lang.builtins import NAMES
-from raftoral.lang.check import calls, constants, containers, enums, operators, patterns
+from raftoral.lang.check import calls, certain, constants, containers, enums, operators, patterns
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.check.operators import literal_type
 from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Meant, did_you_mean, inserting
@@ -55,6 +55,9 @@ DEPTH_MAX: Final = 64
 RESULT: Final = "the result"
 """What reports call the value of a `return`."""
 
+STEADY: Final = ".~"
+"""Behind a slot in `Expressions.known`: it was not none once, so only an assignment can have made it so."""
+
 _ERROR_FIELDS: Final[dict[str, Type]] = {"name": STRING, "message": STRING, "attempts": INT}
 
 
@@ -75,12 +78,15 @@ class Expressions:
         self.known: frozenset[str] = frozenset()
         self.depth = 0
         self.depth_seen = 0
+        self.is_constant = False
         self.decoded: list[Type] = []
         """The types that `decode` names, which the stored unit must know."""
         self.wrong = False
         """A type was not found, which its file reports."""
         self.own: Mapping[str, Type] | None = None
         """The fields of `self`; None where there is no run."""
+        self.trusted: list[tuple[int, Span]] = []
+        """Slots and places where `settled` has taken a variable for not none."""
 
     # -------------------------------------------------------------- entrances
     def expr(self, node: ast.Expr, wanted: Type | None = None) -> Typed:
@@ -92,7 +98,10 @@ class Expressions:
                 message = f"the expression is nested deeper than {DEPTH_MAX} levels"
                 self.error("RWF0403", message, node.span, "name a part of it with `let`")
                 return UNKNOWN, const(None)
-            return self._expr(node, wanted)
+            kind, ir = self._expr(node, wanted)
+            if not self.is_constant:  # That is computed, so its failure is an error.
+                certain.expression(self, node, ir)
+            return kind, ir
         finally:
             self.depth -= 1
 
@@ -116,11 +125,23 @@ class Expressions:
         found, self.known = self.expr(node), known
         return found
 
+    def settled(self, node: ast.Expr, kind: Type) -> Type:
+        """Return the type of a value where none would be an error.
+
+        A variable that was tested stays not none if it is never assigned anything that may be none. That
+        is known only at the end of the body, which checks `trusted`. Asking only in place of an error
+        keeps the IR of every other expression independent of it.
+        """
+        if isinstance(kind, OptionalType) and f"{(path := self.path(node))}{STEADY}" in self.known:
+            self.trusted.append((int(path or 0), node.span))
+            return kind.item
+        return kind
+
     def must_fit(
         self, node: ast.Expr, kind: Type, target: Type, what: str, declared: Span | None
     ) -> None:
         """Report an expression whose type does not fit ``target``."""
-        if fits(kind, target):
+        if fits(kind, target) or fits(kind := self.settled(node, kind), target):
             return
         code, message, notes = "RWF0210", f"{what} is {show(target)}, not {show(kind)}", ()
         help_: tuple[str, ...] = ()
@@ -156,7 +177,7 @@ class Expressions:
     def fresh(self, home: Definitions, diagnostics: Diagnostics, what: str) -> Expressions:
         """Return a checker of constant expressions of the file ``home``, as deep as this one is."""
         made = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
-        made.depth = self.depth
+        made.depth, made.is_constant = self.depth, True
         return made
 
     def type_of(self, ref: ast.TypeRef) -> Type:
@@ -194,8 +215,11 @@ class Expressions:
                 path = self.path(operand)
                 if path is None:
                     return nothing, nothing
-                found = frozenset([path])
+                found = frozenset([path, *[path + STEADY] * path.isdecimal()])
                 return (found, nothing) if negated else (nothing, found)
+            case ast.Binary(span, "==" | "!=" as operator, operand, ast.Literal(_, None)):
+                # An error of its own, which need not cause others.
+                return self.facts(ast.IsNone(span, operand, operator == "!="), depth)
             case ast.IsShape(_, operand, _, negated):
                 path = self.path(operand)
                 found = nothing if path is None else frozenset([path])
@@ -240,6 +264,8 @@ class Expressions:
                 return self._narrowed(node, self._member(node))
             case ast.Subscript():
                 return self._subscript(node)
+            case ast.Slice():
+                return containers.sliced(self, node)
             case ast.Call():
                 return calls.call(self, node)
             case ast.Unary(_, "not", operand):
@@ -366,6 +392,7 @@ class Expressions:
             if home is not None:
                 return self._behind_import(node, home)
         kind, base = (self.untested if node.optional else self.expr)(node.base)
+        kind = kind if node.optional else self.settled(node.base, kind)
         name = node.name.text
         maybe = isinstance(kind, OptionalType)
         if maybe and not node.optional:
@@ -460,7 +487,7 @@ class Expressions:
 
     def _subscript(self, node: ast.Subscript) -> Typed:
         kind, base = self.expr(node.base)
-        match kind:
+        match kind := self.settled(node.base, kind):
             case ListType(item):
                 return item, do("at.list", base, self.value(node.at, INT, "the index of a list"))
             case MapType(item):
@@ -472,8 +499,12 @@ class Expressions:
             case OptionalType():
                 return self.error("RWF0211", "this may be none", node.base.span, "test it before")
             case _:
+                label = "a part of a text is a slice: `s[0:1]`" * (kind == STRING)
                 return self.error(
-                    "RWF0210", f"{show(kind)} is read whole; lists and maps have items", node.span
+                    "RWF0210",
+                    f"{show(kind)} is read whole; lists and maps have items",
+                    node.span,
+                    label,
                 )
 
     def _is_none(self, span: Span, operand: ast.Expr, *, negated: bool) -> Typed:

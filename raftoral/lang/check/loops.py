@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftoral.lang.check import branches, containers
+from raftoral.lang.check import branches, certain, containers
 from raftoral.lang.check.nodes import const
 from raftoral.lang.diagnostics import Label, inserting
 from raftoral.lang.source import Span
@@ -82,6 +82,7 @@ def _key(b: Body, node: ast.Expr) -> Node:
     if kind not in (INT, STRING, UNKNOWN):
         message = f"the key of a turn is a string or an int, not {show(kind)}"
         b.error("RWF0311", message, node.span, "its steps are found under it in the history")
+    certain.turn_key(b, node)
     return ir
 
 

@@ -18,6 +18,7 @@ from raftoral.lang.types import (
     STRING,
     TIMESTAMP,
     UNKNOWN,
+    EnumType,
     ListType,
     MapType,
     MoneyType,
@@ -71,11 +72,22 @@ def binary(c: Expressions, node: ast.Binary) -> Typed:
         return equal(c, node, left, right, a, b)
     if operator == "in":
         return contained(c, node, left, right, a, b)
+    left, right = c.settled(node.left, left), c.settled(node.right, right)
+    if operator in _ORDER and left == right and (ranks := _ranks(c, left)):
+        return BOOL, do(_ORDER[operator], do("at.map", ranks, a), do("at.map", ranks, b))
     meaning = arithmetic(operator, left, right)
     if meaning is None:
         return no_meaning(c, node, left, right)
     kind, primitive, swapped = meaning
     return kind, do(primitive, b, a) if swapped else do(primitive, a, b)
+
+
+def _ranks(c: Expressions, kind: Type) -> Node | None:
+    """Return the places of an enum's cases, if it has an order: when no case has fields."""
+    enum = c.definitions.known.enums.get(kind.name) if isinstance(kind, EnumType) else None
+    if enum is None or any(case.fields for case in enum.cases.values()):
+        return None
+    return const({name: place for place, name in enumerate(enum.cases)})
 
 
 def logic(c: Expressions, node: ast.Binary) -> Typed:
@@ -107,7 +119,7 @@ def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b:
     if NOTHING in (left, right):
         negated = " not" if node.operator == "!=" else ""
         message = f"whether a value is none is asked with `is{negated} none`"
-        return c.error("RWF0213", message, node.span)
+        return BOOL, c.error("RWF0213", message, node.span)[1]
     if two_currencies(c, node, left, right):
         return BOOL, const(None)
     mixed = number(left) and number(right)
@@ -169,9 +181,26 @@ def no_meaning(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typ
             return UNKNOWN, const(None)
     message = f"`{operator}` has no meaning for {show(left)} and {show(right)}"
     label = f"{show(left)} {operator} {show(right)}"
-    help_ = _mended(operator, left, right)
+    help_ = _mended(operator, left, right) or _what_works(left) or _what_works(right)
     c.diagnostics.error("RWF0213", message, node.span, label, help=help_)
-    return UNKNOWN, const(None)
+    return BOOL if operator in _COMPARISONS else UNKNOWN, const(None)
+
+
+def _what_works(kind: Type) -> tuple[str, ...]:
+    """Return the operators that a type has, or what stands in for them."""
+    match kind:
+        case EnumType():
+            return ("an enum has an order only if no case has fields; else use `is` or `match`",)
+        case MoneyType():
+            return ("amounts have `+ -` and comparisons, `* /` by a number, and `money / money`",)
+        case ListType():
+            return ("`+` joins two lists of one type: `xs + [x]`; `[x for x in xs if c]` filters",)
+        case MapType():
+            return ('maps are joined by `merge(a, b)`, and changed by `{...m, "key": value}`',)
+        case Simple(name) if name in _WORKS:
+            return (_WORKS[name],)
+        case _:
+            return ()
 
 
 def _mended(operator: str, left: Type, right: Type) -> tuple[str, ...]:
@@ -197,6 +226,14 @@ _LITERALS: Final[dict[type, Type]] = {
     type(None): NOTHING,
     timedelta: DURATION,
     Decimal: DECIMAL,
+}
+_WORKS: Final = {
+    "duration": "durations have `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
+    "timestamp": "a timestamp has `+ -` a duration, and `-` another timestamp",
+    "decimal": "`//` and `%` are for ints; `whole(d)` makes one",
+    "string": "`+` joins two texts; `number(s)` and `decode(type, s)` read a value from one",
+    "bool": "truth values have `and`, `or` and `not`; `count(bs)` counts them",
+    "json": "`decode(type, x)` gives a json a type",
 }
 _COMPARISONS: Final = frozenset({"==", "!=", "<", "<=", ">", ">=", "in"})
 

@@ -13,7 +13,7 @@ from raftoral.lang import ast
 from raftoral.lang.check.coverage import WILD, Con, Space
 from raftoral.lang.diagnostics import Meant, did_you_mean
 from raftoral.lang.ir import encode_value
-from raftoral.lang.node import node
+from raftoral.lang.node import changed, node
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
     BOOL,
@@ -115,6 +115,12 @@ def _alternatives(
     return Tested(["or", [one.ir for one in tested]], tuple(one.space for one in tested), [])
 
 
+def _refused(c: Expressions, node: ast.ShapePattern, depth: int) -> Tested:
+    """Return what stands in for a pattern that was reported: its names are there, of any type."""
+    inner = (pattern(c, one.pattern, UNKNOWN, depth + 1) for one in node.fields or ())
+    return Tested(["any"], WILD, [each for one in inner for each in one.bound])
+
+
 def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Tested:
     parts = node.name.text.split(".")
     inner = required(kind)
@@ -129,7 +135,7 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Te
             found = c.imported(parts[0])
             if found is None:
                 c.error("RWF0201", f"no file is imported as `{parts[0]}`", node.name.span)
-                return Tested(["any"], WILD, [])
+                return _refused(c, node, depth)
             home, parts = found, parts[1:]
         enum, named = home.enums.get(parts[0]), EnumType(parts[0])
     if enum is not None:
@@ -137,7 +143,7 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Te
         if len(parts) == 1:
             message = f"a pattern names a case: `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
             c.error("RWF0203", message, node.name.span)
-            return Tested(["any"], WILD, [])
+            return _refused(c, node, depth)
         end = node.name.span.end
         case = c.definitions.mention(
             ast.Ident(Span(end - len(parts[1]), end), parts[1]), enum.cases
@@ -146,8 +152,11 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Te
             label = did_you_mean(parts[1], enum.cases, f"it has {', '.join(enum.cases)}")
             message = f"enum `{parts[0]}` has no case `{parts[1]}`"
             c.error("RWF0203", message, node.name.span, label)
-            return Tested(["any"], WILD, [])
-        fields, spaces, bound = _fields(c, node, case, depth)
+            return _refused(c, node, depth)
+        if isinstance(named, OutcomeType) and parts[1] == "Failed":
+            fields, spaces, bound = _failed(c, node, case, depth)
+        else:
+            fields, spaces, bound = _fields(c, node, case, depth)
         made: Space = Con(parts[1], spaces)
         tested = Tested(["case", parts[1], fields], made, bound)
     elif parts[0] in home.records and len(parts) == 1:
@@ -162,9 +171,9 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Te
         if isinstance(inner, EnumType) and parts[0] in c.definitions.known.enums[inner.name].cases:
             label = Meant(f"{inner.name}.{parts[0]}")
         if isinstance(inner, OutcomeType) and parts[0] in outcome_cases(inner.item):
-            label = f"did you mean `outcome.{parts[0]}`?"
+            label = Meant(f"outcome.{parts[0]}")
         c.error("RWF0203", f"there is no record or enum `{parts[0]}`", node.name.span, label)
-        return Tested(["any"], WILD, [])
+        return _refused(c, node, depth)
     if isinstance(kind, OptionalType):
         return Tested(tested.ir, Con("some", (tested.space,)), tested.bound)
     return tested
@@ -176,6 +185,31 @@ def _wanted(c: Expressions, node: ast.ShapePattern, kind: Type, named: Type) -> 
     elif kind == JSON:
         message = f"what a json holds is not known; write `decode({show(named)}, ...)` first"
         c.error("RWF0216", message, node.name.span)
+
+
+def _failed(
+    c: Expressions, node: ast.ShapePattern, case: Shape, depth: int
+) -> tuple[Node, tuple[Space, ...], Bound]:
+    """Return `_fields` of `outcome.Failed`; one that names its error also has the fields of that."""
+    own = tuple(one for one in node.fields or () if one.name.text in case.fields)
+    more = tuple(one for one in node.fields or () if one not in own)
+    error = None
+    for one in own:
+        match one:
+            case ast.FieldPattern(_, ast.Ident(_, "name"), ast.LiteralPattern(_, literal)):
+                error = c.definitions.known.errors.get(str(literal.value))
+            case _:
+                pass
+    if error is None or not more:
+        return _fields(c, node, case, depth)
+    fields, (name, message), bound = _fields(c, changed(node, fields=own), case, depth)
+    inner, spaces, more_bound = _fields(
+        c, changed(node, name=error.name, fields=more), error, depth
+    )
+    if any(space != WILD for space in spaces):
+        message = Con(repr(inner))  # It takes only some of the failures of that name.
+    fields.append(["details", ["error_fields", error.name.text, inner]])
+    return fields, (name, message), bound + more_bound
 
 
 def _fields(
@@ -191,6 +225,7 @@ def _fields(
         if field is None:
             label = did_you_mean(name, shape.fields, f"it has {', '.join(shape.fields) or 'none'}")
             c.error("RWF0203", f"`{node.name.text}` has no field `{name}`", one.name.span, label)
+            bound += pattern(c, one.pattern, UNKNOWN, depth + 1).bound
             continue
         if name in seen:
             c.error("RWF0120", f"`{name}` is there twice", one.name.span, "again")

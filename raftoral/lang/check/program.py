@@ -75,7 +75,7 @@ class Program:
             return
         for body in bodies:
             check_size(body, diagnostics)
-        self.units = tuple(unit_of(body, source, self.functions) for body in bodies)
+        self.units = tuple(unit_of(body, source, self.functions, self.sources) for body in bodies)
 
     def _check_tests(
         self, definitions: Definitions, diagnostics: Diagnostics, bodies: list[Workflow]
@@ -91,11 +91,12 @@ class Program:
         self, tree: ast.File, path: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
         imports = {}
-        for alias, item in _imports(tree).items():
+        wanted = _imports(tree)
+        for alias, item in wanted.items():
             found = self._imported(item, path, diagnostics, chain)
             if found is not None:
                 imports[alias] = found
-        if diagnostics.has_errors:
+        if len(imports) < len(wanted):
             return None  # a name that is missing now may be in what was not read
         definitions = Definitions(tree, diagnostics, path=path, imports=imports, known=self._known)
         probe = Expressions(definitions, diagnostics, Scope(diagnostics, "a constant"))

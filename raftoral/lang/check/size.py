@@ -1,7 +1,8 @@
 """The largest history that a workflow can have, worked out from its IR.
 
 Exact where bounds are constant. Requests from outside (to cancel, to pause) are not counted, nor the
-parts that an activity remembers, nor how often a failing compensation is tried until it succeeds. A
+parts that an activity remembers, nor signals that `where` passes over, nor
+ how often a failing compensation is tried until it succeeds. A
 loop over a list of unknown length counts as an amount per turn. Attempts that fail and are repeated
 are events up to the tenth, and then those whose number is a power of two.
 """
@@ -84,7 +85,7 @@ def _either(blocks: list[Node | None]) -> Size:
 
 def _statement(node: Node) -> Size:
     match node:
-        case ["checkpoint" | "set" | "log" | "start" | "restart" | "renew", *_]:
+        case ["checkpoint" | "set" | "log" | "start" | "restart" | "renew" | "now", *_]:
             return Size(1)
         case ["sleep" | "until" | "call" | "callback", *_]:
             return Size(2)
@@ -94,6 +95,10 @@ def _statement(node: Node) -> Size:
             return _source(source)
         case ["receive", _, _, _, block]:
             return Size(2) + _block(block)
+        case ["receive_where", _, _, _, timeout, block]:
+            return Size(1 if timeout is None else 5) + _block(block)
+        case ["call_within", *_]:
+            return Size(7)
         case ["if", arms, otherwise]:
             return _either([*(block for _, block in arms), otherwise])
         case ["match", _, _, cases]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.lang import ast
-from raftoral.lang.check import constants
+from raftoral.lang.check import certain, constants
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import const
 from raftoral.lang.diagnostics import did_you_mean
-from raftoral.lang.types import DURATION, NOTHING, STRING, UNKNOWN, fits, show
+from raftoral.lang.types import DURATION, NOTHING, STRING, TIMESTAMP, UNKNOWN, fits, show
 from raftoral.replay.effects.base import KEY_LENGTH_MAX, is_key
 
 if TYPE_CHECKING:
@@ -36,6 +36,8 @@ _ALL: Final = frozenset(_WORDS.values())
 
 def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
     """Return the IR of a `compute`."""
+    if node.activity.text == "now" and "now" not in b.definitions.activities:
+        return _now(b, node)
     clauses = options(b, node.clauses, "a compute", _ALL)
     activity = _activity(b, node.activity, node.args)
     if activity is None:
@@ -66,6 +68,18 @@ def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
     if node.compensate is not None:
         undo = _compensate(b, node.compensate)
     return ["compute", slot, key, activity.name.text, args, clauses, undo]
+
+
+def _now(b: Body, node: ast.ComputeStmt) -> Node:
+    """Return the IR of ``compute t = now()``, which needs no activity."""
+    for extra in (*node.args, *node.clauses, *filter(None, [node.compensate]))[:1]:
+        b.error("RWF0220", "`now()` has no arguments and no clauses", extra.span)
+    if node.type is not None and not fits(TIMESTAMP, kind := b.type_of(node.type)):
+        b.error("RWF0210", f"`now` gives timestamp, not {show(kind)}", node.type.span)
+    if node.name is None:
+        return ["now", None, None]
+    b.step(node.name)
+    return ["now", b.declare(node.name, TIMESTAMP, "compute").slot, node.name.text]
 
 
 def _activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> Activity | None:
@@ -183,6 +197,7 @@ def options(
                 found[word] = _named(b, name)
             case ast.Key(_, value):
                 found[word] = b.value(value, STRING, "an idempotency key")
+                certain.idempotency_key(b, value)
             case ast.AtMostOnce():
                 found[word] = True
             case ast.Limit(_, queue, by):
@@ -194,9 +209,9 @@ def options(
                 key = None if by is None else b.value(by, STRING, "what a queue counts by")
                 found[word] = [queue, key]
             case ast.Timeout(_, value) | ast.Deadline(_, value) | ast.Heartbeat(_, value):
-                found[word] = b.value(value, DURATION, f"a {word}")
+                found[word] = certain.limit(b, value, f"a {word}")
     policy = found.get("retry")
-    if found.get("at_most_once") and policy is not None and "Interrupted" not in policy[-1]:
+    if found.get("at_most_once") and policy is not None and "Interrupted" not in policy[5]:
         span = next(c.span for c in clauses if isinstance(c, ast.AtMostOnce))
         message = "`at_most_once` goes with a `retry` only if that names `Interrupted`"
         b.error("RWF0220", message, span, "leave one out, or write `retry 3 on Interrupted`")
@@ -249,7 +264,7 @@ def _policy(b: Any, home: Definitions, clause: ast.Retry, pauses: list[Node | No
             b.error("RWF0220", "jitter is at most 100%", clause.span)
         if factor < 100 and clause.backoff is not None:
             b.error("RWF0220", "a factor is at least 1", clause.backoff.span)
-    only = home.error_names(clause.only)
+    only, never = home.error_names(clause.only), home.error_names(clause.never)
     if clause.attempts == 1:
         return None
-    return [clause.attempts, *pauses, factor, clause.jitter_percent, only]
+    return [clause.attempts, *pauses, factor, clause.jitter_percent, only, *[never] * bool(never)]

@@ -8,8 +8,9 @@ from raftoral.lang.check import constants
 from raftoral.lang.check.functions import closed
 from raftoral.lang.check.nodes import numbered
 from raftoral.lang.definitions import ERRORS
-from raftoral.lang.ir import FUEL, Unit, encode_value
+from raftoral.lang.ir import FUEL, Unit, encode_value, errors_read
 from raftoral.lang.types import (
+    JSON,
     EnumType,
     ListType,
     MapType,
@@ -23,6 +24,8 @@ from raftoral.lang.types import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from raftoral.lang.check.functions import Functions
     from raftoral.lang.check.nodes import Node
     from raftoral.lang.check.workflows import Workflow
@@ -30,9 +33,11 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Source
 
 
-def unit_of(w: Workflow, source: Source, functions: Functions) -> Unit:
+def unit_of(
+    w: Workflow, source: Source, functions: Functions, imported: Mapping[str, Source]
+) -> Unit:
     """Return the unit of a workflow; only while nothing is wrong."""
-    return _Maker(w, functions).unit(source)
+    return _Maker(w, functions).unit(source, imported)
 
 
 def types_of(w: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
@@ -48,11 +53,13 @@ class _Maker:
         self.functions = functions
         self.known = w.definitions.known
         self.kinds: list[Type] = []
+        self.errors_read: set[str] = set()
 
-    def unit(self, source: Source) -> Unit:
+    def unit(self, source: Source, imported: Mapping[str, Source]) -> Unit:
         w, node = self.w, self.w.node
         numbers, functions = closed(w.calls, self.functions)
-        errors = set(w.raises)
+        self.errors_read = errors_read(w.body, functions)
+        errors = {*w.raises, *self.errors_read}
         activities = []
         for activity in sorted(w.activities.values(), key=lambda one: one.name.text):
             raises = sorted(activity.home.error_names(activity.definition.raises))
@@ -80,6 +87,10 @@ class _Maker:
             self.kinds += self.functions[key].decoded
         records, enums = self.types()
         assert node.version is not None
+        places = []
+        for path, name in numbers:
+            text, spans = imported.get(path, source), self.functions[path, name].checked.spans
+            places.append([name, path, [text.place(span.start)[0] for span in spans]])
         return Unit(
             name=node.name.text,
             version=node.version,
@@ -107,6 +118,7 @@ class _Maker:
                 for v in w.scope.everything
                 if v.first >= 0
             ],
+            places=places or (),  # type: ignore[arg-type]
         )
 
     def type(self, kind: Type) -> Node:
@@ -151,6 +163,8 @@ class _Maker:
                         [case, [[name, to_ir(one), []] for name, one in fields.items()]]
                         for case, fields in outcome_cases(item).items()
                     ]
+                    if self.errors_read:
+                        told[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
                     enums[show(kind)] = [show(kind), told]
                 case ListType(item) | MapType(item) | OptionalType(item):
                     todo.append(item)

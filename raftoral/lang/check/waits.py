@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftoral.lang.check import steps
 from raftoral.lang.diagnostics import did_you_mean
 from raftoral.lang.types import (
+    BOOL,
     DURATION,
     NOTHING,
     UNKNOWN,
@@ -39,13 +40,18 @@ def callback(b: Body, node: ast.CallbackStmt) -> Node:
 def wait(b: Body, node: ast.Await) -> Node:
     """Return the IR of an `await`."""
     if node.timeout is None:
-        return ["await", node.source.text, source(b, node)]
+        waited = source(b, node)
+        if waited[0] == "signal" and node.where is not None:
+            return ["receive_where", waited[2], *waited[1::2], None, None]
+        return ["await", node.source.text, waited]
     timeout = b.value(node.timeout, DURATION, "a timeout")
     block: Node | None = None
     leaves = True
     if node.otherwise is not None:
         block, leaves = b.block(node.otherwise)
     waited = source(b, node, maybe=not leaves)
+    if waited[0] == "signal" and node.where is not None:
+        return ["receive_where", waited[2], *waited[1::2], timeout, block]
     if waited[0] == "signal":
         return ["receive", waited[2], node.source.text, timeout, block]
     help_: tuple[str, ...] = (
@@ -62,6 +68,7 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node
     """Return what is waited for: its kind and where its value goes.
 
     ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", place, slot]``.
+    Behind the slot of a signal stands the condition of its `where`, if it has one.
     """
     name = node.source
     variable = b.scope.find(name.text)
@@ -69,8 +76,10 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node
         variable.used = True
         slot = _declare(b, node, variable.type.item)
         _no_answer(b, node)
+        _no_condition(b, node)
         return ["callback", variable.slot, slot]
     if f"update {name.text}" in b.shapes:
+        _no_condition(b, node)
         return _update(b, node)
     kind = b.carried.get(name.text, RecordType(f"signal {name.text}"))
     if f"signal {name.text}" not in b.shapes:
@@ -78,8 +87,19 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node
         kind = UNKNOWN
     b.awaited.add(f"signal {name.text}")
     _no_answer(b, node)
-    slot = _declare(b, node, optional(kind) if maybe else kind)
-    return ["signal", name.text, slot]
+    slot = _declare(b, node, kind)
+    condition = [] if node.where is None else [b.value(node.where, BOOL, "a condition")]
+    if slot is None and condition:
+        slot = b.scope.hidden(kind)
+    if slot is not None and maybe:
+        b.scope.everything[slot - 1].type = optional(kind)
+    return ["signal", name.text, slot, *condition]
+
+
+def _no_condition(b: Body, node: ast.Await | ast.OnArm) -> None:
+    if node.where is not None:
+        label = "an update is refused by an `answer` that fails"
+        b.error("RWF0220", "only signals are chosen by `where`", node.where.span, label)
 
 
 def _declare(b: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:

@@ -11,7 +11,7 @@ from raftoral.lang.check.body import Body
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Diagnostics, Enough, Label, did_you_mean
-from raftoral.lang.ir import encode_value
+from raftoral.lang.ir import INPUT, encode_value
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import INT, NOTHING, STRING, TIMESTAMP, UNKNOWN, OptionalType, Type, show
 
@@ -114,7 +114,7 @@ class Workflow(Body):
         return False
 
     def ask(self, statements: Sequence[ast.Stmt]) -> None:
-        """Check the queries: pure expressions of the checkpoints that are found by their names."""
+        """Check the queries: pure expressions of the input and the checkpoints that are found by their names."""
         seen: dict[str, ast.Ident] = {}
         for query in statements:
             if not isinstance(query, ast.QueryDef):
@@ -128,7 +128,12 @@ class Workflow(Body):
             kind = self.type_of(query.type)
             used: list[str] = []
             with suppress(Enough):  # the second look reports what is wrong
-                used, _ = self.asked(query, kind, list(self.cells), Diagnostics())
+                used, _ = self.asked(
+                    query,
+                    kind,
+                    [*self.cells, *(INPUT + name for name in self.inputs)],
+                    Diagnostics(),
+                )
             used, ir = self.asked(query, kind, used, self.diagnostics)
             self.queries.append([name.text, kind, used, ir])
 
@@ -137,13 +142,11 @@ class Workflow(Body):
     ) -> tuple[list[str], Node]:
         """Return which of the cells a query reads, and its IR over a frame of ``cells``."""
         what = f"query {query.name.text}"
-        hint = (
-            "a query reads checkpoints that stand outside of loops and branches, and nothing else"
-        )
+        hint = "a query reads the input, and checkpoints that stand outside of loops and branches"
         scope = Scope(diagnostics, what, hint)
         inner = Expressions(self.definitions, diagnostics, scope, pure=what)
         for name in cells:
-            cell = self.cells[name]
+            cell = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
             inner.scope.declare(cell.name, cell.type, "input")
         ir = inner.value(query.value, kind, f"the answer of {what}")
         if diagnostics is self.diagnostics:
@@ -152,4 +155,9 @@ class Workflow(Body):
         for variable in inner.scope.everything:
             if variable.used and variable.name.text in self.cells:
                 self.cells[variable.name.text].used = True
-        return [v.name.text for v in inner.scope.everything if v.used and v.name.text in cells], ir
+        read = [
+            v.name.text if v.name.text in cells else INPUT + v.name.text
+            for v in inner.scope.everything
+            if v.used and (v.name.text in cells or v.role == "input")
+        ]
+        return read, ir

@@ -24,8 +24,10 @@ from raftoral.replay.effects import (
     ContinueAsNew,
     Invocation,
     Log,
+    Now,
     Options,
     Pending,
+    Race,
     ReceiveSignal,
     RetryPolicy,
     Sleep,
@@ -38,12 +40,12 @@ from raftoral.replay.effects.compute import ONCE
 from raftoral.replay.effects.queues import Place, queue_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator
 
     from raftoral.lang.evaluate.frames import Flow, Frame, Pure, Steps
     from raftoral.lang.evaluate.program import Compiler
     from raftoral.lang.ir import Node
-    from raftoral.replay.effects import Effect
+    from raftoral.replay.effects import Effect, Won
 
 KEY_MAX: Final = 200
 
@@ -72,6 +74,11 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
             made = _given(c, pairs)
             take = _decode_into(c, slot, c.results[name, version], f"workflow {name}")
             return STEP, lambda f: CallWorkflow(key, name, **made(f)).at(version), take
+        case ["call_within", *call, timeout]:
+            _, step, take = statement(c, ["call", call[0], None, *call[2:]])
+            return STEP, *_call_within(call[1], call[2], step, take, expr(timeout))
+        case ["now", slot, key]:
+            return STEP, lambda f: Now(key), None if slot is None else store(slot)
         case ["start", slot, key, name, version, pairs, close]:
             made = _given(c, pairs)
             accept = None if slot is None else store(slot)
@@ -101,6 +108,8 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
             return STEP, *wait(c, source)
         case ["receive", slot, name, timeout, block]:
             return receive(c, slot, name, expr(timeout), block)
+        case ["receive_where", slot, name, condition, timeout, block]:
+            return FLOW, receive_where(c, slot, name, condition, timeout, block), None
         case _:
             raise damaged(f"statement {node[0]!r:.30}")
 
@@ -271,16 +280,17 @@ def _plain_key(text: str, what: str) -> str:
 def _policy(c: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
     if policy is None:
         return lambda f: ONCE
-    attempts, first, longest, factor, jitter, only = policy
+    attempts, first, longest, factor, jitter, only, *more = policy
+    never = tuple(more[0]) if more else ()
     if first is None:
         fixed = RetryPolicy(
-            attempts, factor_percent=factor, jitter_percent=jitter, only=tuple(only)
+            attempts, factor_percent=factor, jitter_percent=jitter, only=tuple(only), never=never
         )
         return lambda f: fixed
     from_, to = c.expr(first), c.expr(longest)
     names = tuple(only)
     return lambda f: RetryPolicy(
-        attempts, _is(from_(f), timedelta), _is(to(f), timedelta), factor, jitter, names
+        attempts, _is(from_(f), timedelta), _is(to(f), timedelta), factor, jitter, names, never
     )
 
 
@@ -292,6 +302,19 @@ def _is(value: T, kind: type[T]) -> T:
 
 
 # ------------------------------------------------------------------ children
+def _call_within(
+    key: str | None, name: str, call: Pure, take: Callable[[Frame, Any], None], limit: Pure
+) -> tuple[Pure, Callable[[Frame, Any], None]]:
+    """Return a `call` with a timeout, which is a race with a timer, and what takes its answer."""
+
+    def accept(f: Frame, won: Won[Any]) -> None:
+        if won.index:
+            raise WorkflowFailed("Timeout", f"workflow {name} did not end in time")
+        take(f, won.value)
+
+    return lambda f: Race(key, call=call(f), after=Sleep(positive(limit(f)))), accept
+
+
 def _given(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
     parts = [(name, c.expr(value)) for name, value in pairs]
 
@@ -333,6 +356,8 @@ def wait(c: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] 
         case ["signal", name, slot]:
             kind: Any = Payload(c.unit, "signal", name)
             return lambda f: ReceiveSignal(name, kind), None if slot is None else store(slot)
+        case ["signal", name, slot, condition]:
+            return _matching(c, name, slot, condition), store(slot)
         case ["update", name, slot, answer]:
             return update(c, name, slot, c.maybe(answer)), store(slot)
         case ["callback", place, slot]:
@@ -382,6 +407,53 @@ def receive(
         return STEP, step, _or_timeout(name, accept)
     in_time, otherwise = c.noting.way(0, nothing), c.noting.way(1, c.flow(block))
     return FLOW, _receive_or(step, accept, in_time, otherwise), None
+
+
+def _matching(
+    c: Compiler, name: str, slot: int, condition: Node
+) -> Callable[..., Generator[Effect[Any], Any, Any]]:
+    """Return what takes signals until one meets the condition; ``at_once`` only those that are there."""
+    kind: Any = Payload(c.unit, "signal", name)
+    holds = c.expr(condition)
+
+    def run(f: Frame, *, at_once: bool = False) -> Generator[Effect[Any], Any, Any]:
+        while True:
+            own = beside(f)
+            effect: ReceiveSignal[Any] = ReceiveSignal(name, kind)
+            own[slot] = yield effect.timeout(timedelta(0)) if at_once else effect
+            with Sound(own[0]):
+                if own[slot] is None or holds(own):
+                    return own[slot]
+
+    return run
+
+
+def receive_where(
+    c: Compiler, slot: int, name: str, condition: Node, timeout: Node | None, block: Node | None
+) -> Flow:
+    """Return an `await` with a condition. One timer covers all the signals that it passes over."""
+    matching, within = _matching(c, name, slot, condition), c.maybe(timeout)
+    accept, in_time, otherwise = _or_timeout(name, store(slot)), nothing, None
+    if block is not None:
+        accept, in_time = store(slot), c.noting.way(0, nothing)
+        otherwise = c.noting.way(1, c.flow(block))
+
+    def run(f: Frame) -> Steps:
+        span = None if within is None else within(f)
+        f[0].left = f[0].limit
+        if span is None or span <= timedelta(0):
+            answer = yield from matching(f, at_once=span is not None)
+        else:
+            won = yield Race(None, signal=matching(f), after=Sleep(span))
+            answer = None if won.index else won.value
+        accept(f, answer)
+        if answer is None and otherwise is not None:
+            signal: int | None = yield from otherwise(f)
+            return signal
+        in_time(f)
+        return None
+
+    return run
 
 
 def _or_timeout(

@@ -46,6 +46,10 @@ class Caught(WorkflowFailed):
             raise WorkflowFailed("BadValue", f"the error's field {value} (the error was {self})")
         return value
 
+    def sound_fields(self) -> dict[str, Any]:
+        """Return the declared fields that fit."""
+        return {name: one for name, one in self._checked.items() if not isinstance(one, Misfit)}
+
 
 class Errors:
     """The errors that a program declares; ``field_names`` says which attributes of an exception are theirs."""

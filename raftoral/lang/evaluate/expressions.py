@@ -132,6 +132,8 @@ def expression(node: Node, around: Around) -> Pure:
         case ["each", index, slot, source, condition, item]:
             when = None if condition is None else inner(condition)
             return each(index, slot, inner(source), when, inner(item))
+        case ["do", "at.list", [items, ["do", "neg.int", _] as index]]:
+            return from_end(inner(items), inner(index))
         case ["do", operation, args]:
             return primitive(operation, [inner(arg) for arg in args])
         case ["call", number, args]:
@@ -168,6 +170,19 @@ def primitive(name: str, args: list[Pure]) -> Pure:
             return lambda f: function(a(f), b(f))
         case _:
             return lambda f: function(*[arg(f) for arg in args])
+
+
+def from_end(items: Pure, index: Pure) -> Pure:
+    """Return the closure of ``xs[-n]``. An index that is negative without the sign stays out of range."""
+    at = PRIMITIVES["at.list"][1]
+
+    def run(f: Frame) -> Any:
+        among, place = items(f), index(f)
+        if -len(among) <= place < 0 and f[0].shared.rules.counts_from_end:
+            return among[place]
+        return at(among, place)
+
+    return run
 
 
 SIZED: Final = frozenset({str, list, dict})

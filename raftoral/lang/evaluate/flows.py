@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import Cancelled, RaftoralError, WorkflowFailed
 from raftoral.lang.evaluate.errors import Errors, handler_of
@@ -23,8 +23,25 @@ from raftoral.lang.evaluate.frames import (
 from raftoral.lang.evaluate.pure import too_many
 from raftoral.replay.effects import scope
 from raftoral.replay.effects.base import KEY_LENGTH_MAX
+from raftoral.replay.failures import WHERE_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 TURN_KEY_MAX: Final = 150
+
+
+class Lines(NamedTuple):
+    """The lines of the statements of a workflow or a function, by their numbers; none if they are unknown."""
+
+    path: str = ""
+    lines: Sequence[int] = ()
+    inside: str = ""
+
+    def mark(self, error: WorkflowFailed, number: int) -> None:
+        """Note on an error the first statement that it leaves. That of an activity has its own origin."""
+        if self.lines and self.path and not error.where and not error.attempts:
+            error.where = f"{self.path}:{self.lines[number]}{self.inside}"[-WHERE_MAX:]
 
 
 def as_flow(kind: int, run: Any) -> Flow:
@@ -41,18 +58,21 @@ def as_flow(kind: int, run: Any) -> Flow:
     return pure
 
 
-def pure_block(steps: tuple[tuple[int, Pure], ...], *, count: bool) -> Pure:
+def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool) -> Pure:
     """Return the closure of a block without effects; in a function no statement is counted."""
     if not count:
-        plain = tuple(step for _, step in steps)
 
         def in_function(f: Frame) -> int | None:
             meter = f[0]
-            for step in plain:
+            for number, step in steps:
                 meter.left -= 1
                 if meter.left < 0:
                     raise Exhausted
-                signal: int | None = step(f)
+                try:
+                    signal: int | None = step(f)
+                except WorkflowFailed as error:
+                    lines.mark(error, number)
+                    raise
                 if signal is not None:
                     return signal
             return None
@@ -66,7 +86,11 @@ def pure_block(steps: tuple[tuple[int, Pure], ...], *, count: bool) -> Pure:
             if meter.left < 0:
                 raise Exhausted
             meter.at = number
-            signal: int | None = step(f)
+            try:
+                signal: int | None = step(f)
+            except WorkflowFailed as error:
+                lines.mark(error, number)
+                raise
             if signal is not None:
                 return signal
         return None
@@ -74,7 +98,7 @@ def pure_block(steps: tuple[tuple[int, Pure], ...], *, count: bool) -> Pure:
     return run
 
 
-def flow_block(steps: tuple[tuple[int, int, Any, Any], ...]) -> Flow:
+def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Flow:
     """Return the generator function of a block with effects."""
 
     def run(f: Frame) -> Steps:
@@ -84,14 +108,18 @@ def flow_block(steps: tuple[tuple[int, int, Any, Any], ...]) -> Flow:
             if meter.left < 0:
                 raise Exhausted
             meter.at = number
-            if kind == STEP:
-                effect = step(f)
-                meter.left = meter.limit
-                answer = yield effect
-                if accept is not None:
-                    accept(f, answer)
-                continue
-            signal: int | None = step(f) if kind == PURE else (yield from step(f))
+            try:
+                if kind == STEP:
+                    effect = step(f)
+                    meter.left = meter.limit
+                    answer = yield effect
+                    if accept is not None:
+                        accept(f, answer)
+                    continue
+                signal: int | None = step(f) if kind == PURE else (yield from step(f))
+            except WorkflowFailed as error:
+                lines.mark(error, number)
+                raise
             if signal is not None:
                 return signal
         return None

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CorruptionError, WorkflowFailed
 from raftoral.lang.evaluate import effects
+from raftoral.lang.evaluate.errors import Caught
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.flows import turn_key
 from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, Sound, beside
+from raftoral.lang.ir import errors_read
 from raftoral.replay.effects import ForEach, Parallel, Race, Saga, Sleep, SleepUntil, undo_now
 from raftoral.replay.effects.branches import DONE, FAILED, TOO_MANY
 from raftoral.replay.failures import failure_of
@@ -21,6 +23,7 @@ from raftoral.replay.history import BRANCHES_MAX, ITEMS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
+    from raftoral.lang.evaluate.errors import Errors
     from raftoral.lang.evaluate.frames import Flow, Frame, Meter, Pure, Steps
     from raftoral.lang.evaluate.notes import Noting
     from raftoral.lang.evaluate.program import Compiler
@@ -87,6 +90,7 @@ class Bounds:
             else:
                 self.failures = c.expr(tolerate[1])
         self.told = bool(told)
+        self.errors = c.errors if told and errors_read(c.unit.body, c.unit.functions) else None
         self.tolerant = self.told or least is not None or tolerate is not None
 
     def applied(self, f: Frame, group: Any) -> Effect[Any]:
@@ -116,7 +120,7 @@ class Bounds:
         With ``outcomes`` it is how each ended, and nothing fails.
         """
         if self.told:
-            return [_outcome(each) for each in outcomes]
+            return [_outcome(each, self.errors) for each in outcomes]
         values = [each.value if each.status == DONE else None for each in outcomes]
         short = self.least is not None and len(outcomes.values()) < self.least(f)
         if outcomes.reason == TOO_MANY or short:
@@ -125,14 +129,19 @@ class Bounds:
         return values
 
 
-def _outcome(one: Outcome[Any]) -> Value:
-    """Return how a branch ended, as a case of `types.OutcomeType`."""
+def _outcome(one: Outcome[Any], errors: Errors | None) -> Value:
+    """Return how a branch ended, as a case of `types.OutcomeType`; with ``errors`` it has the error's fields."""
     if one.status == DONE:
         return ["Completed", {"value": one.value}]
     if one.status != FAILED or one.error is None:
         return "Unfinished"
     name, message, _ = failure_of(one.error)
-    return ["Failed", {"name": name, "message": message}]
+    fields: dict[str, Value] = {"name": name, "message": message}
+    if errors is not None:
+        error = one.error
+        caught = errors.caught(error, error.name) if isinstance(error, WorkflowFailed) else None
+        fields["details"] = caught.sound_fields() if isinstance(caught, Caught) else {}
+    return ["Failed", fields]
 
 
 def _at_least(value: int, least: int, what: str) -> int:

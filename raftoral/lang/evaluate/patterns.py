@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from raftoral.errors import WorkflowFailed
 from raftoral.lang.ir import decode_value
 from raftoral.lang.primitives import same
 
@@ -40,6 +41,8 @@ def tester(node: Node) -> Test:
         case ["record", fields]:
             within = _fields(fields)
             return lambda f, value: value is not None and within(f, value)
+        case ["error_fields", name, fields]:
+            return _error_fields(name, fields)
         case _:
             raise AssertionError(f"decode admits no pattern {node!r:.40}")
 
@@ -50,6 +53,20 @@ def _bind(slot: int) -> Test:
         return True
 
     return bind
+
+
+def _error_fields(error: str, fields: Node) -> Test:
+    inside = _fields(fields)
+
+    def test(f: Frame, details: Any) -> bool:
+        for name, _ in fields:
+            if name not in (details or ()):
+                raise WorkflowFailed(
+                    "BadValue", f"the field {name} of {error} is missing or does not fit"
+                )
+        return inside(f, details)
+
+    return test
 
 
 def _fields(fields: Node) -> Test:

@@ -15,6 +15,8 @@ from raftoral.lang.ir import query_slots
 from raftoral.lang.verify import decode
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftoral.lang.evaluate.frames import Steps
     from raftoral.lang.evaluate.notes import Notes
     from raftoral.lang.ir import Node, Unit
@@ -58,18 +60,22 @@ class Compiler:
         self.errors = Errors(unit.errors, self.decoder)
         self.around = Around(self.decoder)
         self.number = 0
+        self.lines = flows.Lines()
 
     def workflow(self) -> Flow:
         """Return the body of the workflow."""
-        self.functions_of(self.unit.functions)
-        self.number = 0
+        self.functions_of(self.unit.functions, self.unit.places)
+        self.number, self.lines = 0, flows.Lines(self.unit.path, self.unit.spans[::2])
         return self.flow(self.unit.body)
 
-    def functions_of(self, functions: Node) -> None:
+    def functions_of(self, functions: Node, places: Sequence[Node] = ()) -> None:
         """Compile functions, each behind those that it calls, for what is compiled afterwards."""
         own = self.notes
         for index, (_, slots, body) in enumerate(functions):
             function = Function(slots)
+            if places:
+                name, path, lines = places[index]
+                self.lines = flows.Lines(path, lines, f" in {name}")
             self.notes, self.number = None if own is None else own.function(index), 0
             kind, run = self.block(body, count=False)
             assert kind == PURE, "decode admits no effect in a function"
@@ -99,8 +105,10 @@ class Compiler:
             kind, run, accept = self.statement(statement, count=count)
             steps.append((kind, number, *noting.reached(run, accept)))
         if any(kind != PURE for kind, *_ in steps):
-            return FLOW, flows.flow_block(tuple(steps))
-        return PURE, flows.pure_block(tuple((n, run) for _, n, run, _ in steps), count=count)
+            return FLOW, flows.flow_block(tuple(steps), self.lines)
+        return PURE, flows.pure_block(
+            tuple((n, run) for _, n, run, _ in steps), self.lines, count=count
+        )
 
     def statement(self, node: Node, *, count: bool) -> tuple[int, Any, Any]:
         """Return kind, closure and what takes the answer."""

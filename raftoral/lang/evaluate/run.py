@@ -27,6 +27,7 @@ from raftoral.lang.evaluate.frames import (
     bounded,
 )
 from raftoral.lang.evaluate.program import load
+from raftoral.lang.ir import INPUT
 from raftoral.replay.effects import current_scopes
 from raftoral.replay.rules import CURRENT, Rules, rules_of
 from raftoral.values import instant_of
@@ -159,6 +160,9 @@ def queries_of(data: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]
 
 def _ask(program: Program, query: str, cells: Mapping[str, Value]) -> Value:
     names, slots, expr = program.queries[query]
+    if any(name.startswith(INPUT) for name in names):
+        given = decode_input(program.unit, cells[INPUT])
+        cells = {**cells, **{INPUT + name: value for name, value in given.items()}}
     for name in names:
         if name not in cells:
             raise InvalidInput(f"it reads {name}, which has no value yet")

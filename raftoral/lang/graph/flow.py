@@ -344,6 +344,7 @@ class _Reader:
 
     def _await(self, one: ast.Await) -> Node:
         words = one.source.text + ("" if one.name is None else f" as {one.name.text}")
+        words += "" if one.where is None else f" where {self.text(one.where)}"
         if one.timeout is None:
             return Step("await", words)
         limit = self.text(one.timeout)
@@ -382,6 +383,7 @@ class _Reader:
                 return Way(name.text, self.block(block))
             case ast.OnArm(_, source, name_, _, block):
                 label = source.text + ("" if name_ is None else f" as {name_.text}")
+                label += "" if arm.where is None else f" where {self.text(arm.where)}"
                 return Way(f"on {label}", self.block(block))
             case ast.AfterArm(_, value, block):
                 return Way(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))

@@ -33,7 +33,7 @@ BULK: Final = frozenset(
         "eq", "ne", "eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts", "in.list", "in.string", "sum.int", "sum.decimal",
         "sum.money", "sum.duration", "min", "max", "range", "text", "concat", "concat.list",
         "sort", "sort.by", "keys", "values", "join", "lower", "upper", "replace", "split",
-        "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge", "put", "distinct",
+        "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge", "put", "distinct", "slice",
     }
 )  # fmt: skip
 """What takes longer for larger values; it costs fuel by the size of its arguments and result."""

@@ -84,6 +84,7 @@ def _concat_list(a: list[Any], b: list[Any]) -> list[Any]:
 PRIMITIVES: Final[Table] = {
     "in.map": (2, lambda key, value: key in value),
     "at.list": (2, _at),
+    "slice": (3, lambda items, start, end: items[start:end]),
     "at.map": (2, lambda value, key: value.get(key)),
     "len": (1, len),
     "sum.int": (1, _sum_int),

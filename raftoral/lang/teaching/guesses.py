@@ -171,6 +171,7 @@ class Mistake:
             line_at(self.quiet, span.start)[0] for span, *_ in self._near[:3]
         ):
             yield from self._indented_block(line)
+            yield from self._match_as_value(line)
             for start, end, says, new, help_, safe in found_in(
                 SYNTAX, self._text, self.quiet, line
             ):
@@ -243,6 +244,20 @@ class Mistake:
                 help="and end the block with `}`",
                 is_sure=True,
             )
+
+    def _match_as_value(self, line: int) -> Iterator[Guess]:
+        """What takes the value of a `match` moves into each of its cases."""
+        head = re.compile(r"(return |give |\w+ = )match .*\{$", re.MULTILINE).match(
+            self.quiet, line
+        )
+        if head is None:
+            return
+        cases = re.compile(r"^ *case .*?\{\s*+(?!fail |return )(?=[^}])", re.MULTILINE)
+        edits = _edit(*head.span(1), "")
+        for case in cases.finditer(self.quiet, head.end(), self._end_of_deeper(line)):
+            edits += _edit(case.end(), case.end(), head[1])
+        says = f"`match` is a statement, and has no value: `{head[1]}...` stands in each case"
+        yield Guess("RWF0005", says, Span(*head.span(1)), edits, is_sure=True, is_whole=True)
 
     def _misplaced(self) -> Iterator[Guess]:
         for span, word, _, accepted in self._near[:2]:

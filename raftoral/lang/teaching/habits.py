@@ -7,6 +7,7 @@ because its rewrite counts only if the text is better for it. ``…`` in a rewri
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lang.source import QUIET
@@ -99,13 +100,18 @@ def _with_holes(text: str, values: str) -> str:
     return re.sub(r"%[sdv]|\{\}", lambda _: f"{{{next(rest, '').strip()}}}", text)
 
 
+def _with_entry(name: str, fixed: str, computed: str, value: str) -> str:
+    key = fixed or f'"{{{computed}}}"'
+    return f"{name} = {{...{name}, {key}: {value}}}"
+
+
 def _changed(name: str, sign: str, value: str) -> str:
     return f"{name} = {name} {sign} {f'({value})' if ' ' in masked(value) else value}"
 
 
 LINE_MAX: Final = 200
 _S: Final = r"(?:^|(?<=\{ ))"
-_E: Final = r"(?= *;?(?: *\})?$)"
+_E: Final = r"(?= *;?(?: *\}(?: +\})*)?$)"
 """Where a statement begins and ends."""
 _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
@@ -145,6 +151,7 @@ SYNTAX: Final = (
     Habit(r"^((?:workflow|activity|signal|fn|let|var|checkpoint|await|compute|branch) +)([\w.]+(?:-\w+)+)", "a name has letters, digits and `_`", lambda word, name: word + name.replace("-", "_")),
     Habit(r'^(""".*"""|"_*")$', "a description is a comment, which begins with `#`", lambda text: "# " + text.strip('"')),
     Habit(r"(?<=\w)(?:\.\.\.|, *| to )(?=\d+(?:ms|[smhd])\b)", "the shortest and the longest pause have `..` between them", ".."),
+    Habit(r"(?<![\w.])(?<!jitter )(?<!tolerate )(\d+(?:\.\d+)?)%(?! *[\w(])", "`%` is the remainder; a percentage is written as a decimal", lambda n: f"{Decimal(n).scaleb(-2):f}"),
     Habit(r"(?<![\w.])\.(?=\d)", "a decimal has a digit before its point", "0."),
     Habit(r"(?<=\d),(?=\d{3}(?!\d))", "digits are grouped by `_`", "_"),
     Habit(r"(?<=\d),(?=\d\d?(?!\d))", "a decimal has a point, not a comma", "."),
@@ -192,6 +199,7 @@ SYNTAX: Final = (
     Habit(_S + r"(\w+) *:=", "a new name begins with `let`", r"let \1 ="),
     Habit(_S + r"(\w+: *[\w<>?, ]+ =)", "a new name begins with `let`", r"let \1"),
     Habit(_S + r"(\w+)\.(\w+) *=(?!=) *(.+?)" + _E, "a value never changes; assign a copy with the new field", r"\1 = {...\1, \2: \3}"),
+    Habit(_S + r'(\w+)\[(?:("_*")|([^"{}\]]+))\] *=(?!=) *(.+?)' + _E, "a value never changes; assign a copy", _with_entry),
     _advice(_S + r"(\w+)\[.*\] *=(?!=)", "a value never changes; assign a copy", r'of a map: `\1 = {...\1, "{key}": value}`; of a list: `[... for i, x in \1]`'),
     Habit(_S + r"(\w+)\.(?:append|push|add)\(" + _ARGS + r"\)", "a list never changes; make a longer one with `+`", r"\1 = \1 + [\2]"),
     Habit(_PATH + r"\.map\(\(?(\w+)\)? *=> *" + _ARGS + r"\)", _MAPPED, r"[\3 for \2 in \1]"),
@@ -205,7 +213,6 @@ SYNTAX: Final = (
     Habit(_PATH + r" +(?i:between) +(\S+) +(?i:and)\b", "there is no `between`", r"\1 >= \2 and \1 <="),
     Habit(r"(?<![\w)] )(?<![\w)])\(([^()]+,[^()]+)\)|(?<=in )\(([^()]+)\)", "a list stands in square brackets", r"[\1\2]"),
     _advice(r"\*\*|\^", "there is no power", "multiply, or let an activity compute it"),
-    _advice(_PATH + r"\[[-\w]*:[-\w]*\]", "there are no slices", r"choose by the index: `[x for i, x in \1 if i < 2]`"),
     # Types and definitions
     Habit(r"(?:Optional|Option|Maybe)[\[<]" + _TYPE + r"[\]>]", _OPTIONAL, r"\1?", safe=True),
     Habit(r" *\| *(?:None|none|null|undefined)\b", _OPTIONAL, "?", safe=True),
@@ -240,6 +247,10 @@ SYNTAX: Final = (
     Habit(r"^signal(?= .*->)", "a message that is answered is an `update`", "update"),
     Habit(r" *\bidempotent\b", "`idempotent` belongs to the declaration of an activity", ""),
     # Statements
+    Habit(r"(?<![\w.])(?:except|unless|on not|not on|never on)(?= [A-Z][\w, ]*(?!.*[{:]$))", "errors that are not retried stand behind `never`", "never"),
+    Habit(r"\b((?:await|on) +\w+ +as +\w+ +)(?:if|when)\b", "the condition of a signal stands behind `where`", r"\1where"),
+    Habit(r"^((?:at .* )?(?:signal|update) +[\w.]+)$", "a signal or an update has `()`, also without fields", r"\1()", safe=True),
+    _advice(r"^(?:let|var|checkpoint) +(\w+).*= *match .*\{$", "`match` is a statement, and has no value", r"declare `var \1` before it and assign that in each case, or move it into a `fn`"),
     Habit(r"\bawait +(\w+) *= *(\w+)\b(?![.(])", "what comes of it gets its name by `as`", r"await \2 as \1"),
     Habit(r"^(await .*) (?:on[ _][Tt]imeout|otherwise|catch)\b", "what happens when the time is up stands behind `else`", r"\1 else"),
     Habit(_S + r"time\.Sleep\((\d+) *\* *time\.(\w+)\)", "`sleep` is a statement, and its time has a unit", lambda n, unit: f"sleep {_unit(n, unit)}"),
@@ -332,6 +343,9 @@ MEANING: Final = (
     Habit(r"^expect *\((.*)\)\.to(?:Be|Equal)\((.*)\)", "an expectation is a comparison with `==`", r"expect \1 == \2"),
     Habit(r"\b(?:Math|math|strings|Object)\.", r"a built-in function has no `\0` before it", ""),
     Habit(r"\b(fails? [A-Z]\w*|else [A-Z]\w*)" + _E, "an error is made with parentheses", r"\1()"),
+    Habit(r"\bretry (?:forever|always|infinite|unlimited|indefinitely)\b", "a step has at most 10,000 attempts", "retry 10_000"),
+    Habit(r"(?<!/)/(?!/)", "`//` divides into a whole number", "//"),
+    Habit(r"(?<= )//(?= )", "`//` is for whole numbers; `/` divides the others", "/"),
     Habit(r" (or) ", "a default stands behind `??`", " ?? "),
     Habit(r"([=!])= *(?i:none|null|nil)\b", "none is asked for with `is`", lambda sign: "is none" if sign == "=" else "is not none"),
     Habit(r"\b(sleep|timeout|after|deadline|heartbeat|backoff)[ (](\d+)\)?(?![\w.])", _DURATION, r"\1 \2s"),

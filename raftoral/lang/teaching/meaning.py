@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from raftoral.lang.check import certain
 from raftoral.lang.diagnostics import Edit, Fix, Label, Meant, inner_edit, likeness
 from raftoral.lang.fixing import applied
-from raftoral.lang.node import changed
+from raftoral.lang.node import changed, node
 from raftoral.lang.source import Source, Span
 from raftoral.lang.teaching.habits import MEANING, Habit, found_in, masked
 
@@ -19,33 +21,25 @@ if TYPE_CHECKING:
 
 _UNKNOWN: Final = ("RWF0201", "RWF0203")
 RENAMED_MAX: Final = 6
+STEPS_MAX: Final = 3
+"""How many fixes of one line may follow each other for one report."""
 
 
 def taught(
     source: Source,
     reports: Sequence[Diagnostic],
     symbols: Sequence[Symbol],
-    errors_of: Callable[[str], list[Diagnostic] | None],
+    reports_of: Callable[[str], Sequence[Diagnostic] | None],
 ) -> Iterator[Diagnostic]:
-    """Yield the reports for a source. ``errors_of`` checks another text; None if that does not parse, or no time is left."""
+    """Yield the reports for a source. ``reports_of`` checks another text; None if that does not parse, or no time is left."""
     left = [one for one in reports if one.severity == "error"]
     left.sort(key=lambda one: (one.span.start, one.code == "RWF0121"))  # The other one says more.
     yield from (one for one in reports if one.severity != "error")
-    known, quiet = {_key(source, one) for one in left}, masked(source.text)
+    known = {_key(source, one) for one in reports if _counts(one)}
+    judge, quiet = _Judge(source, known, symbols, reports_of), masked(source.text)
     while left:
-        one = best = left.pop(0)
-        if one.fixes:
-            best = changed(one, label=str(one.label), fixes=())
-        cured: set[object] = set()
-        for better, fix in _tries(source, quiet, one, symbols):
-            text = applied(source.text, [fix])[0]
-            if (errors := errors_of(text)) is not None:
-                other = Source("", text)
-                after = {_key(other, each) for each in errors}
-                if after <= known - {_key(source, one)} and len(known - after) > len(cured):
-                    best, cured = better, known - after
-                    if not after:
-                        break
+        one = left.pop(0)
+        best, cured = judge.best(one, quiet)
         # One declaration mends all uses of a name; each `self` has to be mended in its place.
         is_undeclared = source.text[one.span.start : one.span.end] != "self"
         same = [
@@ -58,6 +52,120 @@ def taught(
         left = [each for each in left if each not in same]
         more = (Label(each.span, "and here") for each in same[:3] if each.message == one.message)
         yield changed(best, labels=(*best.labels, *more))
+
+
+def _counts(one: Diagnostic) -> bool:
+    """Return whether a fix must not cause this."""
+    return one.severity == "error" or one.code == certain.CODE
+
+
+@node
+class _Judge:
+    """Tries fixes on a source, whose mistakes are ``known``."""
+
+    source: Source
+    known: set[object]
+    symbols: Sequence[Symbol]
+    reports_of: Callable[[str], Sequence[Diagnostic] | None]
+
+    def best(self, one: Diagnostic, quiet: str) -> tuple[Diagnostic, set[object]]:
+        """Return the report with the fix that cures the most and causes nothing, and what that cures."""
+        best = changed(one, label=str(one.label), fixes=()) if one.fixes else one
+        cured: set[object] = set()
+        halfway = []
+        for better, fix in _tries(self.source, quiet, one, self.symbols):
+            if (after := self._after(fix)) is None or _key(self.source, one) in after:
+                continue
+            if not after.keys() <= self.known:
+                halfway += [(better, fix)] * (fix in better.fixes)
+            elif len(self.known - after.keys()) > len(cured):
+                best, cured = better, self.known - after.keys()
+                if not after or one.code not in _UNKNOWN:
+                    break
+        for better, fix in () if cured else halfway[:2]:
+            if (whole := self._completed(one, fix, STEPS_MAX - 1)) is not None:
+                return changed(better, fixes=(whole,)), self.known - (
+                    self._after(whole) or {}
+                ).keys()
+        for fix in () if cured else _conversions(self.source, one):
+            if (after := self._after(fix)) is not None and after.keys() < self.known:
+                return changed(best, fixes=(fix,)), self.known - after.keys()
+        return best, cured
+
+    def _after(self, fix: Fix) -> dict[object, Diagnostic] | None:
+        """Return what is wrong after a fix, by keys that count the lines as they were."""
+        other = Source("", applied(self.source.text, [fix])[0])
+        if (reports := self.reports_of(other.text)) is None:
+            return None
+        first = self.source.place(fix.edits[0].span.start)[0]
+        added = len(other.starts) - len(self.source.starts)
+        found: dict[object, Diagnostic] = {}
+        for each in filter(_counts, reports):
+            line = other.place(each.span.start)[0]
+            found[line if line <= first else max(first, line - added), each.message] = each
+        return found
+
+    def _completed(self, one: Diagnostic, fix: Fix, steps: int) -> Fix | None:
+        """Return a fix together with those of the mistakes that it uncovers in its line; None if some stay."""
+        after = self._after(fix)
+        if after is None or _key(self.source, one) in after:
+            return None
+        new = [each for key, each in after.items() if key not in self.known]
+        if not new:
+            return fix
+        other = Source("", applied(self.source.text, [fix])[0])
+        line = self.source.place(one.span.start)[0]
+        if not steps or {other.place(each.span.start)[0] for each in new} != {line}:
+            return None
+        tries = (
+            each
+            for better, each in _tries(other, masked(other.text), new[0], ())
+            if each in better.fixes
+        )
+        for more in islice(tries, 3):
+            text = Source("", applied(other.text, [more])[0]).line(line)
+            edit = inner_edit(self.source.starts[line - 1], self.source.line(line), text)
+            if whole := self._completed(one, Fix(f"write `{text.strip()}`", (edit,)), steps - 1):
+                return whole
+        return None
+
+
+def _conversions(source: Source, one: Diagnostic) -> Iterator[Fix]:
+    """Yield what makes a value of the type that is wanted from the one that is there."""
+    types = re.search(r" is ([\w<>, ]+)\??, not ([\w<>, ]+)$", one.message)
+    value = source.text[slice(*one.span)]
+    if one.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
+        return
+    wanted, found = types.groups()
+    is_read = wanted.startswith(("timestamp", "duration", "money", "decimal"))
+    for before, after, applies in (
+        (f"decode({wanted}, ", ")", found == "json" or (found == "string" and is_read)),
+        ("whole(", ")", (wanted, found) == ("int", "decimal")),
+        ("text(", ")", wanted == "string" and found in ("int", "decimal", "duration", "timestamp")),
+        ("[", "]", wanted == f"list<{found}>"),
+    ):
+        if applies:
+            edits = (
+                Edit(Span(at, at), text) for at, text in zip(one.span, (before, after), strict=True)
+            )
+            yield Fix(f"write `{before}...{after}`", tuple(edits))
+
+
+def _step_before(source: Source, one: Diagnostic) -> Iterator[Fix]:
+    """Yield the fix that makes a step of a `now()` in an expression."""
+    number = source.place(one.span.start)[0]
+    line, start = source.line(number), one.span.start
+    indent = line[: len(line) - len(line.lstrip())]
+    if whole := re.fullmatch(r"let( +\w+ *= *)[\w.]*[nN]ow\(\)", line.strip()):
+        edit = inner_edit(source.starts[number - 1], line, f"{indent}compute{whole[1]}now()")
+        yield Fix("make it a step", (edit,))
+    elif source.text.startswith("now()", start) and not line.lstrip().startswith(
+        ("while", "query")
+    ):
+        earlier = source.text.count("now()", 0, start)
+        name, at = f"now{earlier + 1 if earlier else ''}", source.starts[number - 1] + len(indent)
+        step = Edit(Span(at, at), f"compute {name} = now()\n{indent}")
+        yield Fix("make it a step", (step, Edit(Span(start, start + 5), name)))
 
 
 def _key(source: Source, one: Diagnostic) -> object:
@@ -89,6 +197,12 @@ def _tries(
     source: Source, quiet: str, one: Diagnostic, symbols: Sequence[Symbol]
 ) -> Iterator[tuple[Diagnostic, Fix]]:
     """Yield changes, each with the report to give if it works."""
+    yield from ((changed(one, fixes=(fix,)), fix) for fix in _step_before(source, one))
+    for each in symbols if "another name" in one.message else ():
+        if each.span == one.span:
+            edits = tuple(Edit(use, f"{each.name}_") for use in sorted({*each.uses}))
+            fix = Fix(f"call it `{each.name}_`", edits)
+            yield changed(one, fixes=(fix,)), fix
     habits = []
     if quiet[one.span.start : one.span.start + 1] == "_":  # The hole of a text holds code.
         start, end = (

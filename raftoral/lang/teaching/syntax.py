@@ -8,7 +8,7 @@ Source: Burke and Fisher, "A practical method for LR and LL syntactic error diag
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, inner_edit
@@ -19,7 +19,7 @@ from raftoral.lang.teaching.habits import line_at, masked
 from raftoral.lang.teaching.scanner import CLOSE, Scanner, before
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from lark import Lark
 
@@ -39,17 +39,25 @@ class _Lesson:
     guesses: list[Guess]
     written: str = ""
     """The line after its guesses, whatever is left out later."""
+    others: dict[int, str] = field(default_factory=dict)
+    """The other lines that its guesses change, by number."""
 
 
 class Explanation:
     """``reports`` say what is wrong with a text, if anything is; ``text`` is what was probably meant.
 
     ``judge`` returns the lines with other errors in a text that parses, if it can, to choose between guesses.
+    That works for the last mistake only. So a caller checks `text`, and asks again with the lines that were ``refuted``.
     """
 
     def __init__(
-        self, parser: Lark, source: Source, judge: Callable[[str], set[int] | None] | None = None
+        self,
+        parser: Lark,
+        source: Source,
+        judge: Callable[[str], set[int] | None] | None = None,
+        refuted: Collection[int] = (),
     ) -> None:
+        self._refuted = refuted
         self._source, self._judge, self._scanner = source, judge, Scanner(parser)
         self._text = source.text.replace(CLOSE, "\ue001")
         self._tokens = [self._scanner.first]
@@ -64,6 +72,10 @@ class Explanation:
             first = each.guesses[0]
             same.setdefault(first.says if first.is_habit else each.span, []).append(each)
         self.reports = [*map(self._report, same.values())]
+
+    def guesses(self) -> dict[int, list[Guess]]:
+        """Return what was guessed, by line."""
+        return {each.line: each.guesses for each in self._lessons}
 
     # -------------------------------------------------------------- choosing
     def _mend(self, mistake: Mistake) -> bool:
@@ -110,6 +122,11 @@ class Explanation:
         ]
         rest = size - line_at(mistake.quiet, mistake.at)[1]
         tried = [(self._left(each.edits), each) for each in mistake.slips()]
+        tried = [
+            (left, each)
+            for left, each in tried
+            if each.code != "RWF0001" or not self._is_refuted(each)
+        ]
         tried = [each for each in known + tried if each[0] < rest]
         advice = next((each for each in habits if not each.edits), None)
         # Leaving out a word often gives a program, but not the one that was meant.
@@ -126,7 +143,7 @@ class Explanation:
                 if best.safe
                 else advice or best._replace(is_wild=True)
             )
-            return best if left >= 0 else doubted
+            return best if left >= 0 and not self._is_refuted(best) else doubted
         if advice is not None:
             return advice
         sure = [each for each in tried if each[1].is_sure and not each[1].is_wild]
@@ -138,6 +155,11 @@ class Explanation:
         is_apart = "\n" in self._text[right.span.start : plain.span.start]
         other = Label(right.span, "or the mistake is here") if is_apart else None
         return plain._replace(edits=right.edits, other=other, is_wild=True)
+
+    def _is_refuted(self, guess: Guess) -> bool:
+        return (
+            bool(self._refuted) and self._text.count("\n", 0, guess.span.start) + 1 in self._refuted
+        )
 
     def _judged(self, guesses: list[Guess]) -> Guess | None:
         """Return the first guess with which the program has no error; or else none in the changed line."""
@@ -176,9 +198,11 @@ class Explanation:
         else:
             other = None if guess.other is None else own(guess.other.span)
             self._lessons.append(_Lesson(line, own(guess.span), other, [guess]))
-        self._lessons[-1].written = (
-            Source("", _changed(self._text, guess.edits)).line(line).replace(f" {CLOSE}", "")
-        )
+        then = Source("", _changed(self._text, guess.edits))
+        self._lessons[-1].written = then.line(line).replace(f" {CLOSE}", "")
+        for number in {now.place(each.span.start)[0] for each in guess.edits} - {line}:
+            if guess.is_whole and guess.is_habit and len(guess.edits) > 1:
+                self._lessons[-1].others[number] = then.line(number)
 
     def _report(self, lessons: list[_Lesson]) -> Diagnostic:
         """Return one report for lines with the same cause."""
@@ -192,6 +216,7 @@ class Explanation:
         labels = [Label(lesson.other, first.other.text)] if lesson.other and first.other else []
         labels += [Label(each.span, "and here") for each in lessons[1:4]]
         lines = {each.line: each.written for each in lessons}
+        lines |= {number: new for each in lessons for number, new in each.others.items()}
         help_, fixes = [*filter(None, [first.help])], []
         if all(each.edits and not each.is_wild for each in guesses) and lines[
             lesson.line

@@ -68,6 +68,9 @@ class Expressions(Transformer[Any, Any]):
     def index(self, c: list[Any]) -> ast.Subscript:
         return ast.Subscript(span(c[0], c[2]), c[0], c[1])
 
+    def slice(self, c: list[Any]) -> ast.Slice:
+        return ast.Slice(span(c[0], c[3]), c[0], c[1], c[2])
+
     def apply(self, c: list[Any]) -> ast.Call:
         return ast.Call(span(c[0], c[2]), c[0], c[1])
 

@@ -78,7 +78,7 @@ class Statements(Expressions):
         version = None if c[4] is None else literals.whole(c[4])
         detached = c[0].value == "start"
         return ast.ChildStmt(
-            span(c[0], last(c)), detached, name, kind, c[2], version, c[6], maybe(c[9])
+            span(c[0], last(c)), detached, name, kind, c[2], version, c[6], maybe(c[9]), c[11]
         )
 
     def callback_stmt(self, c: list[Any]) -> ast.CallbackStmt:
@@ -94,7 +94,13 @@ class Statements(Expressions):
                 "RWF0220", "this `else` needs a `timeout`", at(c[-2]), "it runs when the time is up"
             )
         return ast.Await(
-            span(c[0], last(c)), ident(c[1]), maybe(get("as")), get("answer"), get("timeout"), c[-1]
+            span(c[0], last(c)),
+            ident(c[1]),
+            maybe(get("as")),
+            get("answer"),
+            get("timeout"),
+            c[-1],
+            get("where"),
         )
 
     def log_stmt(self, c: list[Any]) -> ast.Log:
@@ -129,6 +135,9 @@ class Statements(Expressions):
 
     def retry_on(self, c: list[Any]) -> _Part:
         return _Part(span(c[0], c[1][-1]), "on", c[1])
+
+    def retry_never(self, c: list[Any]) -> _Part:
+        return _Part(span(c[0], c[1][-1]), "never", c[1])
 
     def timeout(self, c: list[Any]) -> ast.Timeout:
         return ast.Timeout(span(c[0], c[1]), c[1])
@@ -217,7 +226,9 @@ class Statements(Expressions):
 
     def on_arm(self, c: list[Any]) -> ast.OnArm:
         get = _options(c[2:-1]).get
-        return ast.OnArm(span(c[0], c[-1]), ident(c[1]), maybe(get("as")), get("answer"), c[-1])
+        return ast.OnArm(
+            span(c[0], c[-1]), ident(c[1]), maybe(get("as")), get("answer"), c[-1], get("where")
+        )
 
     def after_arm(self, c: list[Any]) -> ast.AfterArm:
         return ast.AfterArm(span(c[0], c[3]), c[2], c[3], c[1] is not None)
@@ -265,4 +276,11 @@ def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
         report("RWF0220", "a `factor` needs pauses that grow", retry.span, "write `backoff 1s..1m`")
     elif "factor" in found:
         backoff = changed(backoff, factor_percent=found["factor"])
-    return ast.Retry(retry.span, attempts, backoff, found.get("jitter", 0), found.get("on", ()))
+    return ast.Retry(
+        retry.span,
+        attempts,
+        backoff,
+        found.get("jitter", 0),
+        found.get("on", ()),
+        found.get("never", ()),
+    )

@@ -16,6 +16,8 @@ from raftoral.errors import (
     QueryFailed,
     Unavailable,
 )
+from raftoral.ids import Position
+from raftoral.lang.ir import INPUT
 from raftoral.machines import runs
 from raftoral.replay.history import CellSet, decode, is_kind
 from raftoral.runtime.execution.watchdog import StepTooLong
@@ -23,6 +25,7 @@ from raftoral.runtime.execution.watchdog import StepTooLong
 if TYPE_CHECKING:
     from raftoral.ids import GroupId, RunId
     from raftoral.registry.loader import Loader
+    from raftoral.replay.history import RunStarted
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.definitions.deploying import Deploying
     from raftoral.runtime.execution.watchdog import Watchdog
@@ -77,6 +80,9 @@ class Queries:
             await self._lookup.first_cells(group, run_id)
         definition = await self._definitions.of_run(run)
         cells, rules = self._cells(group, run_id), self._lookup.rules_of(group, run)
+        if definition.kind == "rwf":
+            first = runs.event(self._routing.state(group), run, Position(0))
+            cells[INPUT] = cast("RunStarted", decode(first)).input
         if run.encrypted:
             cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
         try:

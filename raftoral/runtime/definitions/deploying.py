@@ -11,7 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
-from raftoral.formats import NEEDS, OLDEST
+from raftoral.formats import NEEDS, NEWEST, OLDEST
 from raftoral.ids import MANAGEMENT
 from raftoral.lang.compile import activities, children, compile_source
 from raftoral.lang.render import render_all
@@ -103,7 +103,7 @@ class Deploying:
     def _storable(self, definition: Definition) -> Definition:
         """Return a definition without what a node of an earlier release could neither store nor match."""
         if not definition.reach:
-            return definition
+            return definition.in_format(management.cluster_format(self._routing.topology))
         try:
             Reach.of(definition)
             earlier = definition.in_format(OLDEST)
@@ -141,10 +141,9 @@ class Deploying:
 
     def _check_readable(self, definitions: list[Definition]) -> None:
         """Refuse what the release before cannot read, as long as a node may run it."""
-        if management.cluster_format(self._routing.topology) != OLDEST:
-            return
-        for each in definitions:
-            if each.kind == "rwf" and (forms := new_forms(each.ir)):
+        cluster_format = management.cluster_format(self._routing.topology)
+        for each in definitions if cluster_format < NEWEST else ():
+            if each.kind == "rwf" and (forms := new_forms(each.ir, cluster_format)):
                 raise DefinitionRefused(
                     f"{each.name} uses `{forms[0]}`, which the release before cannot read. Finish the "
                     "upgrade first: `raftoral upgrade` shows what is missing"
@@ -180,8 +179,8 @@ class Deploying:
             )
         definitions = [*map(self._as_deployed, definitions)]
         await self._check_signatures(definitions)
+        self._check_readable(definitions)
         if management.cluster_format(self._routing.topology) == OLDEST:
-            self._check_readable(definitions)
             # Nodes of the release before know no such command. They get one after the other, as from there.
             return [await self.deploy(each) for each in definitions]
         definitions = [*map(self._storable, definitions)]

@@ -1,0 +1,91 @@
+"""Warnings about what fails whenever it is reached, because its literals say so.
+
+They are no errors: such a statement may stand where no run comes, or fail on purpose.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.lang import ast
+from raftoral.lang.check.nodes import const, do
+from raftoral.lang.ir import decode_value
+from raftoral.lang.types import DURATION
+from raftoral.replay.effects.base import check_idempotency_key, is_key
+
+if TYPE_CHECKING:
+    from raftoral.lang.check.expressions import Expressions
+    from raftoral.lang.check.nodes import Node
+
+CODE: Final = "RWF0508"
+
+_DIVISIONS: Final = ("div.", "floordiv.", "mod.", "ratio.")
+_READ_FROM_TEXT: Final = ("timestamp", "duration", "decimal", "money", "int", "bool")
+
+
+def _warn(c: Expressions, node: ast.Expr, error: str, why: str) -> None:
+    c.diagnostics.warning(CODE, f"this always fails with {error}", node.span, why)
+
+
+def expression(c: Expressions, node: ast.Expr, ir: Node) -> None:
+    """Warn about an operation whose constant operands make it fail, whatever the others are."""
+    match ir:
+        case ["do", str(name), [_, ["const", plain]]] if name.startswith(_DIVISIONS):
+            divisor = decode_value(plain)
+            if divisor is not None and not getattr(divisor, "amount", divisor):
+                _warn(c, node, "DivisionByZero", "it divides by zero")
+        case ["do", "date_part", [_, ["const", str()] as part]]:
+            _try(c, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part))
+        case ["do", "at.list", [["list", items] | ["const", ["list", items]], index]]:
+            match index:
+                case ["const", int()] | ["do", "neg.int", [["const", int()]]]:
+                    _try(c, node, do("at.list", ["list", [const(0)] * len(items)], index))
+                case _:
+                    pass
+        case ["decode", [str(kind), *_], ["const", str()]] if kind in _READ_FROM_TEXT:
+            _try(c, node, ir)
+        case _:
+            pass
+
+
+def _try(c: Expressions, node: ast.Expr, ir: Node) -> None:
+    from raftoral.lang.evaluate.expressions import constant_value  # most checks do without
+
+    try:
+        constant_value(ir, 0)
+    except WorkflowFailed as failure:
+        _warn(c, node, failure.name, failure.message)
+
+
+def limit(c: Expressions, node: ast.Expr, what: str) -> Node:
+    """Return the IR of a time limit; warn about one that is over before it begins."""
+    ir = c.value(node, DURATION, what)
+    if ir == const(timedelta(0)) or (ir[:2] == ["do", "neg.duration"] and ir[2][0][0] == "const"):
+        _warn(c, node, "OutOfRange", f"{what} is longer than zero")
+    return ir
+
+
+def idempotency_key(c: Expressions, node: ast.Expr) -> None:
+    """Warn about a key that no values of its holes make valid."""
+    try:
+        check_idempotency_key(_shortest(node))
+    except UsageError as error:
+        _warn(c, node, "BadKey", str(error))
+
+
+def turn_key(c: Expressions, node: ast.Expr) -> None:
+    """Warn about a key of a turn that no values of its holes make valid."""
+    if "]" in (key := _shortest(node)) or not is_key(key):
+        _warn(c, node, "BadKey", "the key of a turn is short and printable, without `/` and `]`")
+
+
+def _shortest(node: ast.Expr) -> str:
+    match node:
+        case ast.Literal(_, str(text)):
+            return text
+        case ast.Text(_, parts):
+            return "".join(part for part in parts if isinstance(part, str)) or "x"
+        case _:
+            return "x"

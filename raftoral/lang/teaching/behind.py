@@ -1,0 +1,124 @@
+"""What the checker says of a text whose syntax was corrected, as reports about the text that was written.
+
+It serves twice: a correction that does not check is withdrawn, and mistakes of names and types are shown
+in the same round as those of syntax. Corrections keep the numbers of lines.
+"""
+
+from __future__ import annotations
+
+import re
+from difflib import SequenceMatcher
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lang.grammar import keywords
+from raftoral.lang.node import changed
+from raftoral.lang.source import Span
+from raftoral.lang.teaching.guesses import GAP
+from raftoral.lang.teaching.habits import LINE_MAX
+from raftoral.lang.teaching.scanner import ITEMS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.source import Source
+    from raftoral.lang.teaching.guesses import Guess
+
+_LOCAL: Final = frozenset({"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"})
+"""Errors that depend only on the names in their own line, not on the statements around it."""
+_DEFINITION: Final = re.compile(rf"(?:{'|'.join(ITEMS)})\b")
+_WORD: Final = re.compile(r"[A-Za-z_]\w*")
+
+
+def _is_complete(guess: Guess) -> bool:
+    has_gap = any(GAP in each.text for each in guess.edits)
+    return bool(guess.edits) and guess.is_whole and not guess.is_wild and not has_gap
+
+
+def refuted(
+    guesses: Mapping[int, Sequence[Guess]], mended: Source, errors: Sequence[Diagnostic]
+) -> set[int]:
+    """Return the lines whose correction does not check.
+
+    A known habit may leave a second mistake that has a fix of its own. A token that merely lets the text
+    parse may not.
+    """
+    found = set()
+    for one in errors:
+        own = guesses.get(line := mended.place(one.span.start)[0], ())
+        is_blind = any(each.code == "RWF0001" for each in own)
+        if (
+            own
+            and all(map(_is_complete, own))
+            and one.code != "RWF0232"
+            and (is_blind or not one.fixes)
+        ):
+            found.add(line)
+    return found
+
+
+def independent(
+    guesses: Mapping[int, Sequence[Guess]],
+    written: Source,
+    mended: Source,
+    errors: Sequence[Diagnostic],
+) -> Iterator[Diagnostic]:
+    """Yield the errors that no uncertain correction can have caused, with their places in ``written``."""
+    unsure = {line: own for line, own in guesses.items() if not all(map(_is_complete, own))}
+    before, after = written.text.split("\n"), mended.text.split("\n")
+    if len(before) != len(after):
+        return
+    homes, home = [], 0
+    for number, text in enumerate(before):
+        home = number if _DEFINITION.match(text) else home
+        homes.append(home)
+    lost: set[int] = set()
+    for line, own in unsure.items():
+        home = homes[line - 1]
+        in_block = home != line - 1 and before[home].startswith(("workflow", "fn", "test"))
+        if not in_block or any(each.code in ("RWF0002", "RWF0004") for each in own):
+            return  # A declaration or the nesting is in doubt, and so everything is.
+        lost |= {
+            line - 1,
+            *(n for n, one in enumerate(homes) if one == home and before[n] != after[n]),
+        }
+    names = {word for n in lost for word in _WORD.findall(before[n])} - keywords()
+    for one in errors:
+        n = mended.place(one.span.start)[0] - 1
+        if any(homes[n] == homes[each] for each in lost) and one.code not in _LOCAL:
+            continue
+        if n not in lost and names.isdisjoint(_WORD.findall(mended.text[slice(*one.span)])):
+            yield from _moved(one, written, mended)
+
+
+def _moved(one: Diagnostic, written: Source, mended: Source) -> Iterator[Diagnostic]:
+    """Yield the report for the written text, without what concerns a piece that only a correction has."""
+
+    def place(span: Span) -> Span | None:
+        start, end = (_offset(each, written, mended) for each in span)
+        if start is None or end is None or written.text[start:end] != mended.text[slice(*span)]:
+            return None
+        return Span(start, end)
+
+    start = _offset(one.span.start, written, mended)
+    if start is None:
+        return
+    labels = tuple(changed(each, span=at) for each in one.labels if (at := place(each.span)))
+    fixes = tuple(
+        changed(fix, edits=tuple(changed(each, span=place(each.span)) for each in fix.edits))
+        for fix in one.fixes
+        if all(place(each.span) for each in fix.edits)
+    )
+    yield changed(one, span=place(one.span) or Span(start, start + 1), labels=labels, fixes=fixes)
+
+
+def _offset(offset: int, written: Source, mended: Source) -> int | None:
+    number, column = mended.place(offset)
+    old, new, start = written.line(number), mended.line(number), written.starts[number - 1]
+    if old == new:
+        return start + column - 1
+    if max(len(old), len(new)) <= 2 * LINE_MAX:
+        for a, b, size in SequenceMatcher(None, old, new, autojunk=False).get_matching_blocks():
+            if b <= column - 1 <= b + size:
+                return start + a + column - 1 - b
+    return None
