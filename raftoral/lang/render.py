@@ -61,7 +61,7 @@ def _corrected(one: Diagnostic, source: Source) -> list[str]:
         return []
     edits = one.fixes[0].edits
     numbers = sorted({source.place(each.span.start)[0] for each in edits})
-    shown = []
+    shown: list[str] = []
     for number in numbers[:_LINES_MAX]:
         own = tuple(each for each in edits if source.place(each.span.start)[0] == number)
         count = 1 + sum(each.text.count("\n") for each in own)

@@ -193,7 +193,7 @@ class _Reader:
 
     def places(self, sizes: list[int]) -> None:
         """Check the lines of functions, which have so many statements."""
-        if self.unit.places == ():  # type: ignore[comparison-overlap]
+        if not self.unit.places:
             return
         if len(_is(self.unit.places, list)) != len(sizes):
             raise damaged("the table of functions")

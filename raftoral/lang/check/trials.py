@@ -385,9 +385,10 @@ class _Outcome(Expressions):
                 return super()._expr(node, wanted)
 
     def counter(self, span: Span, args: tuple[ast.Arg, ...]) -> Node:
-        called, given = args[0].value if len(args) == 1 else None, ()
+        called = args[0].value if len(args) == 1 else None
+        given: tuple[ast.Arg, ...] = ()
         if isinstance(called, ast.Call):
-            called, given = called.callee, called.args  # type: ignore[assignment]
+            called, given = called.callee, called.args
         if called is None or (name := _dotted(called)) is None:
             message = "`calls` takes the name of an activity or a workflow"
             self.error("RWF0204", message, span, "such as `calls(payments.charge)`")

@@ -6,7 +6,6 @@ import re
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from raftoral.lang.check import certain
 from raftoral.lang.diagnostics import Edit, Fix, Label, Meant, inner_edit, likeness
 from raftoral.lang.fixing import applied
 from raftoral.lang.node import changed, node
@@ -55,8 +54,8 @@ def taught(
 
 
 def _counts(one: Diagnostic) -> bool:
-    """Return whether a fix must not cause this."""
-    return one.severity == "error" or one.code == certain.CODE
+    """Return whether a fix must not cause this: an error, or an operation that always fails."""
+    return one.severity == "error" or one.code == "RWF0508"
 
 
 @node
