@@ -263,13 +263,14 @@ class Body(Expressions):
     def learn(self, variable: Variable, value: ast.Expr) -> None:
         """Note the type that an assignment shows of a variable that lacks one."""
         name, first, later = self.untold[variable.name.span]
-        kept, kind = self.diagnostics, UNKNOWN
+        kept = self.diagnostics
+        kind: Type = UNKNOWN
         variable.type, self.diagnostics = first, Diagnostics()
         with suppress(Enough):
             kind = self.expr(value)[0]
         variable.type, self.diagnostics = UNKNOWN, kept
         shared = common(first, kind)
-        if later is None and shared not in (None, UNKNOWN) and not _is_open(shared or NEVER):
+        if later is None and shared is not None and shared != UNKNOWN and not _is_open(shared):
             self.untold[name.span] = name, first, shared
 
     def missing_return(self, block: ast.Block) -> None:
