@@ -75,11 +75,11 @@ class Verdict:
     settled: tuple[tuple[RunId, Event], ...] = field(repr=False)
     """The events of all runs, those of children too, in the order in which they were settled."""
     attempts: tuple[str, ...] = field(repr=False)
-    """The names of the activities of all attempts, in the order in which they began."""
+    """The names of the activities of all attempts, in the order in which they started."""
     elapsed: int
     """How many milliseconds the run took on the virtual clock."""
     exported: HistoryView | None = field(default=None, repr=False)
-    """The history for the debugger; None if the run did not begin."""
+    """The history for the debugger; None if the run did not start."""
 
     @property
     def events(self) -> tuple[Event, ...]:
@@ -102,7 +102,7 @@ def run_trial(
 ) -> Verdict:
     """Run one test of a compiled file; never raises for what the test is about.
 
-    ``crash_behind`` is the number (from 1) of the settled event behind which there is a crash.
+    ``crash_behind`` is the number (from 1) of the settled event after which there is a crash.
     With a ``fault`` its attempt fails, and a callback that is completed before it is open is
     completed when it opens. ``coverage`` notes what is reached.
     """
