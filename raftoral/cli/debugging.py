@@ -116,9 +116,7 @@ def debug(
     ],
     on: On = None,
     app: App = None,
-    output: Annotated[
-        Format, typer.Option("--format", help="For people, or for CI.")
-    ] = Format.TEXT,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Run a script of the debugger, and check what it expects.
@@ -126,15 +124,14 @@ def debug(
     Exit code 1: an `expect` fails; 2: the code does not follow the history; 3: the script or the history is bad.
     """
     from raftoral.errors import RaftoralError
+    from raftoral.textfiles import NotText, read_stdin, read_text
     from raftoral_repl.app import BAD_SCRIPT, run_script
 
     with _session(node, app) as session:
         try:
-            text = (
-                sys.stdin.read() if script == "-" else Path(script).read_text(encoding="utf-8-sig")
-            )
+            text = read_stdin() if script == "-" else read_text(Path(script))
             session.open(target, on)
-        except (OSError, UnicodeError, RaftoralError) as error:
+        except (OSError, NotText, RaftoralError) as error:
             tell(
                 str(error) if isinstance(error, RaftoralError) else f"cannot read {script}: {error}"
             )
@@ -167,7 +164,7 @@ def _report(script: str, done: list[Checked], output: Format) -> None:
 
 
 def dap(node: Url = DEFAULT_URL) -> None:
-    """Let an editor debug a run, over standard input and output."""
+    """Run the debug adapter on standard input and output."""
     from raftoral_repl.dap import serve
 
     writer = sys.stdout.buffer
@@ -178,13 +175,16 @@ def dap(node: Url = DEFAULT_URL) -> None:
 def demo(
     runs: Annotated[int, typer.Option("--runs", min=3, max=600, help="How many runs.")] = 60,
     keep: Annotated[
-        bool, typer.Option("--keep", help="Keep the folder of the cluster and say where it is.")
+        bool, typer.Option("--keep", help="Keep the folder of the cluster and print its path.")
     ] = False,
     agent: Annotated[
-        bool, typer.Option("--agent", help="An agent in place of orders: is any answer paid twice?")
+        bool,
+        typer.Option(
+            "--agent", help="Run an agent instead of orders, and check that no model call repeats."
+        ),
     ] = False,
 ) -> None:
-    """Kill an owner among three processes, and verify everything."""
+    """Run three nodes, kill one, and verify every run."""
     if agent:
         from raftoral.cli.demo_agent import run_agent_demo
 

@@ -70,7 +70,7 @@ _TASKS: Final = {
     "Debug": {
         "repl": ("debugging.repl", "Debug a workflow or a run: step forwards and back."),
         "debug": ("debugging.debug", "Run a script of the debugger, and check what it expects."),
-        "dap": ("debugging.dap", "Let an editor debug a run, over standard input and output."),
+        "dap": ("debugging.dap", "Run the debug adapter on standard input and output."),
     },
     "Run a cluster": {
         "start": ("serving.start", "Start a node of a cluster."),
@@ -91,7 +91,7 @@ _TASKS: Final = {
         "keys": ("keys.app", "Create the keys for `raftoral start --encryption`."),
     },
     "Other": {
-        "demo": ("debugging.demo", "Kill an owner among three processes, and verify everything."),
+        "demo": ("debugging.demo", "Run three nodes, kill one, and verify every run."),
         "completion": (
             "completion.completion",
             "Print the completion script for bash, zsh or fish.",
