@@ -68,7 +68,7 @@ _TASKS: Final = {
         "bulk": ("bulk.app", "Retry, cancel, signal or migrate runs that match a filter."),
     },
     "Debug": {
-        "repl": ("debugging.repl", "Debug a workflow or a run: step forwards and back."),
+        "repl": ("debugging.repl", "Try and debug a workflow or a run: step forwards and back."),
         "debug": ("debugging.debug", "Run a script of the debugger, and check what it expects."),
         "dap": ("debugging.dap", "Run the debug adapter on standard input and output."),
     },

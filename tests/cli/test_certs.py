@@ -73,7 +73,8 @@ def test_options_that_cannot_work(
     options: list[str], says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Half of a set of files, or files that are not there, is one message and exit code 2."""
-    assert main(["start", "--http", "127.0.0.1:0", "--listen", "127.0.0.1:0", *options]) == 2
+    listen = [] if "--listen" in options else ["--listen", "127.0.0.1:0"]
+    assert main(["start", "--http", "127.0.0.1:0", *listen, *options]) == 2
     told = capsys.readouterr().err
     assert says in told
     assert told.count("\n") == 1
