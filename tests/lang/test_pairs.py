@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -132,6 +133,11 @@ def lost_an_outcome(again: list[str], calm: list[str]) -> bool:
     return bool(cancelled) and one not in calm and any(line.startswith(step) for line in calm)
 
 
+def without_lines(events: list[str]) -> list[str]:
+    """Return a history without the lines of failures, which only the language records."""
+    return [re.sub(r" at pair\.rwf:\d+(?: in \w+)?", "", one) for one in events]
+
+
 def check(seed: int) -> None:
     """Make a pair by a seed and hold it against all that must be true of it."""
     chance = Random(seed)
@@ -143,7 +149,7 @@ def check(seed: int) -> None:
     registry = registry_of(pair.python)
     if registry is not None:
         theirs = history(World(registry, definitions=children, mocks=mocks(timed=True)))
-        assert mine == theirs
+        assert without_lines(mine) == without_lines(theirs)
     assert len(mine) <= most_events(units[-1])
     laid = format_source(Source("pair.rwf", pair.text).clean(), Diagnostics())
     assert laid is not None

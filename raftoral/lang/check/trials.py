@@ -388,7 +388,7 @@ class _Outcome(Expressions):
         called = args[0].value if len(args) == 1 else None
         given: tuple[ast.Arg, ...] = ()
         if isinstance(called, ast.Call):
-            called, given = called.callee, called.args
+            given, called = called.args, called.callee
         if called is None or (name := _dotted(called)) is None:
             message = "`calls` takes the name of an activity or a workflow"
             self.error("RWF0204", message, span, "such as `calls(payments.charge)`")
