@@ -6,13 +6,13 @@ the test is run, and its mocks are sorted by what it asked for, until each step 
 
 from __future__ import annotations
 
-import os
 import re
 from collections import Counter
 from itertools import groupby, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
+from raftoral import system
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.definitions import ERRORS
@@ -508,7 +508,7 @@ def _stand_ins(tree: _Tree) -> Iterator[tuple[str, str]]:
 def _import_of(function: Any, file: Path) -> str:
     """Return the line that gives a test file the function of a workflow; empty if it is defined there."""
     home, name = (
-        Path(os.path.relpath(function.__code__.co_filename, file.parent)),
+        Path(system.relative(function.__code__.co_filename, file.parent)),
         function.__name__,
     )
     is_importable = all(part.isidentifier() for part in function.__module__.split("."))

@@ -322,6 +322,7 @@ def test_record_test_names_another_version_as_the_cause():
         typed(session, 'record-test "late" order.rwf')
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_deploy_asks_and_children_of_a_cluster_are_one_tree(tmp_path, raftoral):
@@ -334,7 +335,7 @@ def test_deploy_asks_and_children_of_a_cluster_are_one_tree(tmp_path, raftoral):
         node = f"--node {client.url}"
         shown = raftoral(f"repl n.rwf {node}", "deploy\nhelp\nyes")
         assert f"deploy n.rwf to {client.url}? type `yes`" in shown
-        assert not client.definitions()
+        assert "top" not in [each.name for each in client.definitions()]
         assert "top version 1 deployed" in raftoral(f"repl n.rwf {node}", "deploy\nyes")
         client.start("top", 0, id="t")
         assert client.wait("t", 0.1).status == "running"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 import subprocess
 import sys
 from contextlib import closing
@@ -11,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from raftoral import system
 from raftoral.convert import from_json
 from raftoral.errors import UsageError
 from raftoral.runtime.history.rhx import exported
@@ -192,7 +192,7 @@ def _deploy(session: Session, rest: str) -> Output:
     if not session.may_deploy:
         raise UsageError("`deploy` works only in `raftoral repl`; a script uses `raftoral deploy`")
     try:
-        options = [each for each in shlex.split(rest) if each != "--confirm"]
+        options = [each for each in system.split_words(rest) if each != "--confirm"]
     except ValueError as error:
         raise UsageError(f"the options cannot be read: {error}") from None
     return _Deploy(session, options).check()

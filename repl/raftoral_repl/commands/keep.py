@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftoral import system
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.runtime.history.rhx import exported, with_children, write_rhx
 from raftoral_repl import words
@@ -37,7 +37,7 @@ def _write(name: str, data: bytes, mode: str = "xb") -> None:
 def _record_test(session: Session, rest: str) -> Output:
     """Write this history as a `test` block or a pytest function, and add it to a file. The test is run first."""
     try:
-        title, *files = shlex.split(rest)
+        title, *files = system.split_words(rest)
     except ValueError:
         files = ["", ""]
     if len(files) > 1 or (

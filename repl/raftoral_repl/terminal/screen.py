@@ -6,8 +6,6 @@ the main thread, where Ctrl-C interrupts them and an activity can have its own e
 
 from __future__ import annotations
 
-import os
-import signal
 import threading
 from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
@@ -37,6 +35,7 @@ from prompt_toolkit.layout import (
 from prompt_toolkit.lexers import DynamicLexer, Lexer
 from prompt_toolkit.widgets import SearchToolbar, TextArea
 
+from raftoral import system
 from raftoral.errors import RaftoralError
 from raftoral.replay.text import visible
 from raftoral_repl import words
@@ -329,7 +328,7 @@ class FullScreen:
     def _interrupt(self) -> None:
         self._begin("")
         if self._busy:
-            os.kill(os.getpid(), signal.SIGINT)
+            system.interrupt()
 
     def _choose(self) -> None:
         """Go to the line or event under the cursor."""
