@@ -481,7 +481,7 @@ class RunCalls(Performing):
         started_before: datetime | None = None,
         attributes: Mapping[str, Any] | None = None,
         where: str = "",
-    ) -> Page:
+    ) -> Page[RunView]:
         """Return runs, newest first. For the next page, pass this page's ``after``, or the id of its last run.
 
         Arguments that are None do not filter. ``started_after`` is inclusive. ``attributes`` maps

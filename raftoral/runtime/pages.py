@@ -7,10 +7,12 @@ or removed before the next page is read, so its id alone does not mark a place i
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from raftoral.ids import Millis, RunId
 from raftoral.runtime.views import RunView
+
+V = TypeVar("V", bound=RunView)
 
 REMEMBERED_MAX: Final = 256
 
@@ -36,7 +38,7 @@ def place_of(after: str) -> Place | None:
     return None if found is None else Place(Millis(int(found[1])), RunId(found[2]))
 
 
-class Page(list[RunView]):
+class Page(list[V]):
     """A list of runs, newest first."""
 
     @property
@@ -55,7 +57,7 @@ class Cursors:
         """Return the cursor of the page that ended with the run ``after``, or else ``after``."""
         return self._known.get((filters, after), after)
 
-    def note(self, filters: str, page: Page) -> None:
+    def note(self, filters: str, page: Page[RunView]) -> None:
         """Remember where a page ends, and forget older places of its runs."""
         for run in page:
             self._known.pop((filters, run.id), None)
