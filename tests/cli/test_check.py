@@ -59,7 +59,7 @@ def test_all_mistakes_are_told_at_once(tmp_path: Path, capsys: Capture) -> None:
     assert "error[RWF0005]: `elif` is written `else if`" in shown.out
     assert "error[RWF0005]: statements need no `;`" in shown.out
     assert "warning[RWF0505]: `a.b` may take for ever" in shown.out
-    assert "2 files checked: 2 errors, 1 warning" in shown.err
+    assert "2 files checked: 3 errors, 1 warning" in shown.err
 
 
 def test_warnings_stop_nothing(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_sarif_is_for_code_hosts(tmp_path: Path, capsys: Capture) -> None:
     rules = [rule["id"] for rule in run["tool"]["driver"]["rules"]]
     for result in run["results"]:
         assert rules[result["ruleIndex"]] == result["ruleId"]
-        assert "fixes" in result
+        assert ("fixes" in result) == (result["ruleId"] != "RWF0201")  # Nothing is called like `y`.
 
 
 def test_the_application_is_compared(tmp_path: Path, capsys: Capture) -> None:

@@ -247,7 +247,10 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
             nodes = [
                 await stack.enter_async_context(
                     Node(
-                        _registry(), listen=each, join=[] if each is addresses[0] else addresses[:1]
+                        _registry(),
+                        listen=each,
+                        join=[] if each is addresses[0] else addresses[:1],
+                        groups=1,  # So that the fourth node is a member of none.
                     )
                 )
                 for each in addresses

@@ -41,7 +41,7 @@ def refuted(
     """Return the lines whose correction does not check.
 
     A known habit may leave a second mistake that has a fix of its own. A token that merely lets the text
-    parse may not.
+    parse may not. A safe correction has one meaning, so it holds whatever else is wrong in its line.
     """
     found = set()
     for one in errors:
@@ -50,6 +50,7 @@ def refuted(
         if (
             own
             and all(map(_is_complete, own))
+            and not all(each.safe for each in own)
             and one.code != "RWF0232"
             and (is_blind or not one.fixes)
         ):
