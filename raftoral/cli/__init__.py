@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 __all__ = ["main"]
 
 GRACE_S = 1.0
-"""How long activities that were told to end may keep the process of a node that stops."""
+"""How long cancelled activities may keep the process of a node that stops."""
 
-CUT_OFF = "raftoral: ends in the middle of activities that did not end when they were told to"
+CUT_OFF = "raftoral: the stop took longer than its grace; activities that still run are cut off"
 
 
 def main(

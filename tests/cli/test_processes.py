@@ -156,7 +156,7 @@ def test_a_node_that_stops_lets_activities_end(tmp_path: Path) -> None:
     assert seconds >= 2.0
     assert "run endless, step first: endless did not end within 1 s" in err
     assert err.endswith(
-        "ends in the middle of activities that did not end when they were told to\n"
+        "the stop took longer than its grace; activities that still run are cut off\n"
     )
     (tmp_path / "quick").unlink()
     with started(*args), Client(f"http://{http}") as client:
