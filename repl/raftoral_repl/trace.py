@@ -169,7 +169,7 @@ class Trace:
             suppress(_Enough, NonDeterminismError),
         ):
             visitor.feed_all(self.history[:first])
-            visitor.running = self.stops[0].frame
+            visitor.listens_in = self.stops[0].frame
             with self.code.listening(visitor):
                 for visitor.at, data in zip(
                     self.event_stops[first:], self.history[first:], strict=False
@@ -359,6 +359,7 @@ class _Visitor(Replay):
 
     def __init__(self, trace: Trace, wanted: set[int], look: Callable[[Any], Any]) -> None:
         self.running: Frame | None = None
+        self.listens_in: Frame | None = None
         super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
         self.at = 0
         self.found: dict[int, Any] = {}
@@ -379,8 +380,16 @@ class _Visitor(Replay):
             except RaftoralError as error:
                 self.found[self.at] = error.with_traceback(None)
         if self.at >= self._final:
-            self.running = None
+            self.running = self.listens_in = None
             raise _Enough
+
+    def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
+        # As the recorder does: the arguments of a compensation are evaluated outside, and have no stops.
+        self.running = self.listens_in
+        try:
+            super()._advance(branch, error, value)
+        finally:
+            self.running = None
 
     def calls(self, name: str) -> Frame | None:
         return self.running

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftoral.runtime.config import GROUPS
 from tests.bench.processes import Cluster
 from tests.runtime import limited
 
@@ -34,7 +35,7 @@ def test_runs_keep_to_their_queue_while_an_owner_is_killed(tmp_path: Path) -> No
         # Runs stay with the leader that they began under, and leaders are spread only after a while.
         while [each["leader"] for each in cluster.get(first, "/v1/status")["groups"]].count(
             victim.number
-        ) < 8:
+        ) < GROUPS // 4:
             time.sleep(0.05)
         set_concurrency(cluster, 0)
         for number in range(RUNS):
