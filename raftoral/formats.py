@@ -25,6 +25,9 @@ MIGRATED_TO: Final = 3
 MIGRATED: Final = "+migrated"
 """What the nodes of a migrated cluster append to its id when they connect, so that old nodes stay apart."""
 
+IDLE_FRAMES: Final = 3
+"""The format from which on nodes send IDLE frames (`raftoral.groups.sleep`)."""
+
 NEEDS: Final = {
     "node.replaces": 2,
     "node.in_memory": 2,

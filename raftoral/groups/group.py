@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from raftoral.storage.group import GroupStore
 
 _STAMP_BYTES: Final = 8
+_NORMAL: Final = EntryKind.NORMAL
 
 
 def stamped(data: bytes) -> tuple[Millis, bytes]:
@@ -92,6 +93,7 @@ class Group:
         self._held_until = -math.inf
         self._monotonic = clock.monotonic
         self._committed_term = Term(0)
+        self._term_noted = Term(0)
         self._reign = Term(0)
         self._reign_since = 0.0
         self._reign_announced = False
@@ -161,8 +163,8 @@ class Group:
         propose, term, add = self.raw.propose, self.raw.term, self.waiters.add
         for proposal in self.queue:
             try:
-                if proposal.kind is EntryKind.NORMAL:
-                    index = propose(stamp + proposal.payload)
+                if proposal.kind is _NORMAL:
+                    index = propose(stamp + proposal.payload, quiet=proposal.quiet)
                 else:
                     index = self._propose_change(proposal.payload)
             except RaftoralError as error:
@@ -238,7 +240,9 @@ class Group:
 
     def advance(self, ready: Ready) -> None:
         """Do what may follow the sync, and tell the core that all of ``ready`` is done."""
-        self.note_role()
+        if ready.soft_state is not None or ready.term != self._term_noted:
+            self._term_noted = ready.term
+            self.note_role()
         if ready.read_states:
             self.reads.answered(ready.read_states)
         if ready.committed:
@@ -253,25 +257,26 @@ class Group:
         conf: ConfState | None = None
         for term, index, kind, data in committed:
             result: Result = ["ok"]
-            if kind is EntryKind.CONF:
+            if kind is not _NORMAL:
                 conf = self.raw.apply_conf_change(ConfChange.decode(data))
             elif data:
                 stamp = max(stamp, Millis(int.from_bytes(data[:_STAMP_BYTES], "big")))
                 result, new = machine.apply(index, stamp, data[_STAMP_BYTES:], txn)
-                if new:
+                if Unreadable in map(type, new):
                     self._check_readable(index, new)
                 events += new
                 size += len(data)
             waited = take(index)
             if waited is not None:
                 outcomes.append((waited[1], result if waited[0] == term else None))
-        last = committed[-1]
-        self._reached(last.index, last.term)
-        store.set_applied(last.index, conf)
+        term, index, _, _ = committed[-1]
+        if term != self._committed_term:
+            self._reached(index, term)
+        store.set_applied(index, conf)
         store.stage()
         self.clock.observe(stamp)
         self._bytes_since_compaction += size
-        if last.term == self._reign:
+        if term == self._reign:
             self._reign_announced = self._reign_announced or self.raw.is_leader
 
     def _check_readable(self, index: Index, events: Sequence[Event]) -> None:
@@ -356,14 +361,12 @@ class Group:
         self._bytes_since_compaction = 0
 
     @property
-    def can_sleep(self) -> bool:
-        """Whether time changes nothing: this node is the only member, leads, and has nothing under way."""
-        raw = self.raw
+    def is_idle(self) -> bool:
+        """Whether this member has applied its whole log, and has nothing under way."""
         return (
-            raw.is_alone
-            and self._reign_announced
-            and not (self.queue or self.waiters or self.reads.is_waiting)
-            and self.store.applied == self.store.last_index()
+            self.store.applied == self.store.last_index()
+            and (self._reign_announced or not self.raw.is_leader)
+            and not (self.queue or self.waiters or self.askers or self.reads.is_waiting)
         )
 
     def expire(self, now: float) -> None:

@@ -41,8 +41,9 @@ from raftoral.groups.proposals import (
 )
 from raftoral.groups.reads import Reads
 from raftoral.groups.router import Router
+from raftoral.groups.sleep import MISSED_BEATS, Sleep
 from raftoral.groups.snapshots import Snapshots
-from raftoral.ids import NOBODY, GroupId, Index, Millis, NodeId, Term
+from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId, Term
 from raftoral.raft.config import Config
 from raftoral.raft.messages import EntryKind
 from raftoral.raft.node import RawNode
@@ -156,8 +157,10 @@ class Host:
         """The groups of which `on_leadership` has said True; for reading only."""
         self.rounds = 0
         """How many rounds had work: while it stays, no group changes."""
+        silent_s = MISSED_BEATS * config.heartbeat_ticks * config.tick_ms / 1_000
+        self.sleep = Sleep(node, config.heartbeat_ticks, lambda peer: self.heard(peer) > silent_s)
         self._awake: dict[GroupId, Group] = {}
-        """The groups that get ticks: all but those that `Group.can_sleep`."""
+        """The groups that get ticks."""
         self._stirred: dict[GroupId, Group] = {}
         """The groups that a drain has looked at since the last beat: they wake with the next one."""
         self._due: dict[GroupId, Group] = {}
@@ -237,6 +240,7 @@ class Host:
         group = self.groups.pop(gid)
         for groups in (self._due, self._awake, self._stirred):
             groups.pop(gid, None)
+        self.sleep.forget(gid)
         self._snapshots.group_removed(group)
         self.reigning.discard(gid)
         group.fail_all(NotLeader(group.leader or None), unknown_after_removal())
@@ -291,6 +295,11 @@ class Host:
         elif kind is Kind.BEAT:
             (wall,) = fields_of(frame, int)
             self.peer_clocks.told(sender, Millis(wall))
+        elif kind is Kind.IDLE:
+            if beats := self.sleep.heartbeats(sender, frame, self._ticks, self._awake):
+                self.router.deliver(
+                    sender, Frame(Kind.RAFT, MANAGEMENT, beats), self.groups, self._due
+                )
         elif kind is Kind.SNAPSHOT:
             if (group := self.groups.get(frame.group)) is not None:
                 self._due[group.gid] = group
@@ -326,7 +335,7 @@ class Host:
             self._tick()
             self.drain()
             self.router.beats = False
-            # What was applied since the last sync rides along with the next one; not too long.
+            # What the machines have written since the last tick, in one batch.
             self._store.flush(sync=False)
         except BaseException as error:
             self._fail(error)
@@ -339,9 +348,15 @@ class Host:
                 self._due[group.gid] = group  # It may stand for election.
         if self._ticks % self.config.heartbeat_ticks:
             return
-        # Groups fall asleep and wake only here, so all of them keep sending their heartbeats together.
-        active, self._stirred = self._awake | self._stirred, {}
-        self._awake = {gid: group for gid, group in active.items() if not group.can_sleep}
+        for peer, frame in self.sleep.frames():
+            self._transport.send(peer, frame)
+        active, self._stirred = self._awake | self._stirred | self._due, {}
+        for gid in self.sleep.overdue(self._ticks):
+            if gid in self.groups:
+                active[gid] = self.groups[gid]
+        # Also those that fall asleep now: their last heartbeats are still to be sent.
+        self._due.update(self._awake)
+        self._awake = self.sleep.awake_among(active, self._ticks)
         self._due.update(self._awake)
         self._beat()
         now = self._clock.monotonic()
@@ -375,7 +390,7 @@ class Host:
     def _beat(self) -> None:
         """Tell the peers our time, follow theirs, and hang up on the silent."""
         beat = frame_of(Kind.BEAT, self._clock.wall())
-        self._near = {node for group in self._awake.values() for node in group.fellow_voters}
+        self._near = self.sleep.voters.union(*[each.fellow_voters for each in self._awake.values()])
         to_all = self._ticks % self.config.far_beat_ticks < self.config.heartbeat_ticks
         for node in self._transport.connected():
             if self.peer_clocks.seconds_since(node) * 1_000 > self.config.silence_max_ms:
@@ -508,7 +523,13 @@ class Host:
         for group, ready in work:
             group.advance(ready)
         for group, ready in work:
-            self._report(group, ready)
+            if (
+                ready.committed
+                or ready.read_states
+                or ready.snapshot
+                or group.reigns != (group.gid in self.reigning)
+            ):
+                self._report(group, ready)
         if self._answers.due:
             for origin, frame in self._answers.frames():
                 self._transport.send(origin, frame)
@@ -538,11 +559,11 @@ class Host:
             self._transport.flush()
 
     def _sync(self) -> None:
-        """Make everything buffered survive a crash; a node that is slow at it hands over.
+        """Make the entries and votes of all groups survive a crash; a node that is slow at it hands over.
 
         Seldom, because where all disks are slow, leaders that step aside at once commit nothing.
         """
-        self._store.flush(sync=True)
+        self._store.sync_logs()
         if self._store.sync_seconds > self._slow_sync_seconds:
             self.slow_syncs += 1
             log.warning("a sync took %.0f ms", self._store.sync_seconds * 1_000)
@@ -627,11 +648,13 @@ class Host:
         command: bytes,
         timeout: float,
         tell: Callable[[Result | RaftoralError], None],
+        quiet: bool = False,
     ) -> None:
         """Propose once, without a task: ``tell`` gets the machine's answer or the error.
 
         It is called within a drain, or at once if the proposal cannot be made, and must not fail.
         Nothing is tried again: `NotLeader` and `ProposalDropped` say that it is in no log.
+        ``quiet`` says that no other node waits for it; see `RawNode.propose`.
         """
         if self._stopped is not None:
             tell(NodeStopped("this node was stopped"))
@@ -639,7 +662,7 @@ class Host:
             tell(_too_large(command))
         else:
             deadline = self._clock.monotonic() + timeout
-            self._queue(gid, Proposal(EntryKind.NORMAL, command, deadline, tell))
+            self._queue(gid, Proposal(EntryKind.NORMAL, command, deadline, tell, quiet))
 
     def _queue(self, gid: GroupId, proposal: Proposal) -> None:
         if self.refusal is not None and proposal.kind is EntryKind.NORMAL:
@@ -650,9 +673,10 @@ class Host:
         group = self.groups.get(gid)
         if group is not None:
             group.queue.append(proposal)
-            self.schedule(group)
+            self._due[gid] = group
         else:
             self._away.setdefault(gid, []).append(proposal)
+        if not self._scheduled:
             self._soon()
 
     def _forward(

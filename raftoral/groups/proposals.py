@@ -54,9 +54,12 @@ class Waiting(Protocol):
 
 
 class Proposal:
-    """A command of this process on its way into a log; ``tell`` gets its outcome, once."""
+    """A command of this process on its way into a log; ``tell`` gets its outcome, once.
 
-    __slots__ = ("_tell", "deadline", "kind", "payload")
+    For ``quiet`` see `raftoral.raft.node.RawNode.propose`.
+    """
+
+    __slots__ = ("_tell", "deadline", "kind", "payload", "quiet")
 
     def __init__(
         self,
@@ -64,7 +67,9 @@ class Proposal:
         payload: bytes,
         deadline: float,
         tell: Callable[[Result | RaftoralError], None],
+        quiet: bool = False,
     ) -> None:
+        self.quiet = quiet
         self.kind = kind
         self.payload = payload
         self.deadline = deadline

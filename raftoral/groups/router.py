@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 _FRAME_PAYLOAD: Final = 256 * 1024
 """Messages join a frame up to this size; a larger one travels alone."""
 _ANSWER: Final = MessageType.HEARTBEAT_RESPONSE
+_HEARTBEAT: Final = MessageType.HEARTBEAT
+_SNAPSHOT: Final = MessageType.SNAPSHOT
 _MESSAGE_BYTES: Final = 128
 """What a message takes beyond its entries, at most, if it carries no long context."""
 
@@ -52,7 +54,7 @@ class Router:
         """
         offers: list[Message] = []
         for message in messages:
-            if message.type is MessageType.SNAPSHOT:
+            if message.type is _SNAPSHOT:
                 offers.append(message)
                 continue
             is_patient = message.type is _ANSWER and not message.context
@@ -103,7 +105,7 @@ class Router:
             elif group.store.applied or not _counts_on_a_log(message):
                 raw = group.raw
                 # What an idle group says can wait for the next tick, and so costs no drain of its own.
-                is_idle = message.type is MessageType.HEARTBEAT and _is_known(raw, message)
+                is_idle = message.type is _HEARTBEAT and _is_known(raw, message)
                 raw.step(message)
                 if not is_idle and (message.type is not _ANSWER or raw.has_ready()):
                     stepped[gid] = group
@@ -138,7 +140,8 @@ def _frames(body: list[Any]) -> list[Frame]:
     cuts, size = [0], 0
     for at, (_, message) in enumerate(body):
         length = _MESSAGE_BYTES + len(message.context)
-        length += sum([len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in message.entries])
+        for entry in message.entries:
+            length += len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size and size + length > _FRAME_PAYLOAD:
             cuts.append(at)
             size = 0

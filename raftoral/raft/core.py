@@ -76,6 +76,8 @@ class Core:
         """Whether the next `Ready` of a batch has appends."""
         self.news_due = False
         """Whether a follower could raise its commit index, and no entry is due that tells it."""
+        self.awaited = NO_INDEX
+        """The last entry for whose commit a follower may wait. Later commits need no message of their own."""
 
         self.election_elapsed = 0
         self.beat = config.first_beat
@@ -96,7 +98,7 @@ class Core:
     @property
     def hard_state(self) -> HardState:
         """What must be stored before anyone may act on the messages after the sync."""
-        return HardState(self.term, self.vote, self.log.committed)
+        return tuple.__new__(HardState, (self.term, self.vote, self.log.committed))
 
     @property
     def is_leader(self) -> bool:
@@ -135,20 +137,8 @@ class Core:
         snapshot: Snapshot | None = None,
     ) -> None:
         """Queue a message, in the own term unless ``term`` says otherwise."""
-        message = Message(
-            type_,
-            to,
-            self.id,
-            self.term if term is None else term,
-            log_term,
-            index,
-            commit,
-            entries,
-            reject,
-            reject_hint,
-            context,
-            snapshot,
-        )
+        head = type_, to, self.id, self.term if term is None else term, log_term, index, commit
+        message = tuple.__new__(Message, (*head, entries, reject, reject_hint, context, snapshot))
         if self.trace is not None:
             self.trace.sent(self, message)
         if to == self.id and not self.config.pipelined:
@@ -321,10 +311,10 @@ class Core:
             self.send(MessageType.PRE_VOTE_RESPONSE, message.from_, reject=True)
 
     # -------------------------------------------------------------- proposals
-    def propose(self, kind: EntryKind, data: bytes) -> Index:
+    def propose(self, kind: EntryKind, data: bytes, *, quiet: bool = False) -> Index:
         """Append an entry as leader and return its index; see `RawNode.propose`."""
         self._admit(len(data))
-        index = self.append(kind, data)
+        index = self.append(kind, data, quiet=quiet)
         replication.broadcast_append(self)
         return index
 
@@ -343,12 +333,14 @@ class Core:
                 f"{waiting:,} bytes of proposals are not committed yet; slow down"
             )
 
-    def append(self, kind: EntryKind, data: bytes) -> Index:
+    def append(self, kind: EntryKind, data: bytes, *, quiet: bool = False) -> Index:
         """Put an entry behind the last one, in the own term."""
         index = Index(self.log.last + 1)
         if self.trace is not None and kind is EntryKind.NORMAL:
             self.trace.node("Replicate", self)
-        self.log.append(Entry(self.term, index, kind, data))
+        self.log.append(tuple.__new__(Entry, (self.term, index, kind, data)))
+        if not quiet:
+            self.awaited = index
         self.uncommitted_bytes += len(data)
         # The leader's own copy counts once it is synced (thesis 10.2.1).
         if not self.config.batch:
@@ -448,9 +440,9 @@ class Core:
         self.log.applied_to(index, size + count * ENTRY_OVERHEAD_BYTES)
         self.uncommitted_bytes = max(0, self.uncommitted_bytes - size)
         if (
-            self.role is Role.LEADER
+            self.membership.auto_leave
+            and self.role is Role.LEADER
             and self.membership.is_joint
-            and self.membership.auto_leave
             and index >= self.pending_conf_index
         ):
             # Refused while leadership is handed over, and to a leader that was removed: then it is

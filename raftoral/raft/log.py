@@ -340,9 +340,12 @@ class RaftLog:
             self.applying_bytes = max(0, self.applying_bytes - size)
         else:
             self.applying, self.applying_bytes = index, 0
+        if self._kept_bytes <= self._kept_bytes_max:
+            return
         free = min(index, self.stable) + 1 - self._kept_first
         count = 0
-        while count < free and self._kept_bytes > self._kept_bytes_max:
+        # An eighth more than is needed, so that most entries cost nothing here.
+        while count < free and 8 * self._kept_bytes > 7 * self._kept_bytes_max:
             self._kept_bytes -= len(self._kept[count].data) + ENTRY_OVERHEAD_BYTES
             count += 1
         if count:
@@ -390,4 +393,7 @@ def _cut(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:
 
 
 def _size(entries: Sequence[Entry]) -> int:
-    return sum([len(entry.data) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
+    size = 0
+    for entry in entries:
+        size += len(entry.data) + ENTRY_OVERHEAD_BYTES
+    return size

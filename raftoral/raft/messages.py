@@ -236,8 +236,8 @@ def check(message: Message) -> None:
     ``index``. A snapshot does not travel as a message.
     """
     type_, _, _, term, log_term, index, commit, entries, _, hint, context, snapshot = message
-    numbers = (term, log_term, index, commit, hint)
-    if min(numbers) < 0 or max(numbers) > NUMBER_MAX:
+    if not 0 <= term | log_term | index | commit | hint <= NUMBER_MAX:
+        numbers = (term, log_term, index, commit, hint)
         raise PeerError(f"a term or an index is 0 to 2**63 - 1, not one of {numbers}")
     if term == 0 and type_ is not MessageType.READ_INDEX:
         raise PeerError("only a read request has no term")

@@ -26,6 +26,7 @@ from raftoral.raft.messages import (
     Message,
     MessageType,
 )
+from raftoral.raft.progress import ProgressState
 from raftoral.raft.reads import ReadRequest
 
 if TYPE_CHECKING:
@@ -34,11 +35,14 @@ if TYPE_CHECKING:
     from raftoral.ids import NodeId, Term
     from raftoral.raft.log import LogReader
     from raftoral.raft.messages import ConfChange, ConfState, Entry, Snapshot
-    from raftoral.raft.progress import ProgressState
     from raftoral.raft.reads import ReadState
 
 __all__ = ["Config", "OnRemoval", "ProgressView", "RawNode", "Ready", "Role", "SoftState", "Status"]
 
+
+_NORMAL: Final = EntryKind.NORMAL
+_LEADER: Final = Role.LEADER
+_REPLICATE: Final = ProgressState.REPLICATE
 
 TERM_JUMP_MAX: Final = 2**32
 """How far ahead a peer's term may be, an election each second for 136 years: behind the highest term
@@ -157,7 +161,7 @@ class RawNode:
     @property
     def is_leader(self) -> bool:
         """Whether it leads."""
-        return self._core.role is Role.LEADER
+        return self._core.role is _LEADER
 
     @property
     def commit(self) -> Index:
@@ -184,6 +188,20 @@ class RawNode:
         """Whether it leads a group that has no other member, so that ticks have no effect."""
         core = self._core
         return core.role is Role.LEADER and len(core.progress) == 1 and core.id in core.progress
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it leads, and every member was heard lately and knows that the whole log is committed."""
+        core = self._core
+        return (
+            core.role is _LEADER
+            and not (core.transferee or core.leaving)
+            and all(
+                node == core.id
+                or (each.active and each.commit_known == core.log.last and each.state is _REPLICATE)
+                for node, each in core.progress.items()
+            )
+        )
 
     @property
     def may_lead(self) -> bool:
@@ -248,13 +266,14 @@ class RawNode:
         """Stand for election now; nothing happens if this member leads, may not or cannot."""
         self._core.campaign()
 
-    def propose(self, data: bytes) -> Index:
+    def propose(self, data: bytes, *, quiet: bool = False) -> Index:
         """Append an entry as leader; return its index, which only commits in this term.
 
+        Followers learn that a ``quiet`` entry is committed with the next append, heartbeat or read.
         Raises `NotLeader` elsewhere, and `ProposalDropped` over the limit of uncommitted bytes or
         while leadership is handed over.
         """
-        return self._core.propose(EntryKind.NORMAL, data)
+        return self._core.propose(_NORMAL, data, quiet=quiet)
 
     def propose_conf_change(self, change: ConfChange) -> Index:
         """Append a change of the membership as leader; return its index.
@@ -384,34 +403,35 @@ class RawNode:
         assert self._taken is None, "the last Ready was not advanced"
         core = self._core
         log = core.log
-        if core.role is Role.LEADER:
+        if core.role is _LEADER:
             # Whom a change of the membership removes is told of its commit now or never.
             if core.news_due and (news or core.pending_conf_index > log.applied):
                 core.appends_due = True
             if core.appends_due or core.reads.needs_round:
                 replication.flush(core)
-        entries = log.unstable()
+        entries = log.unstable() if log.last > log.handed else ()
         term, vote, commit = self._hard_state
         vouched = core.term != term or core.vote != vote
         hard_state = core.hard_state if vouched or log.committed != commit else None
         soft_state = self._soft_state
         if core.leader != soft_state.leader or core.role is not soft_state.role:
             soft_state = SoftState(core.leader, core.role)
-        ready = Ready(
-            hard_state=hard_state,
-            soft_state=None if soft_state is self._soft_state else soft_state,
-            snapshot=None if log.snapshot_handed else log.pending_snapshot,
-            entries=entries,
-            committed=log.next_committed(core.config.committed_bytes_max),
-            messages=core.messages,
-            messages_after_sync=core.messages_after_sync,
-            read_states=core.read_states,
-            # A commit index alone may be lost: it is found again.
-            must_sync=vouched or bool(entries),
-            term=core.term,
-            log_end=(log.last, log.last_term) if log.last > log.stable else None,
+        committed = log.next_committed(core.config.committed_bytes_max)
+        fields = (  # By position: with keywords it takes three times as long.
+            hard_state,
+            None if soft_state is self._soft_state else soft_state,
+            None if log.snapshot_handed else log.pending_snapshot,
+            entries,
+            committed,
+            core.messages,
+            core.messages_after_sync,
+            core.read_states,
+            vouched or bool(entries),  # A commit index alone needs no sync: it is found again.
+            core.term,
+            (log.last, log.last_term) if log.last > log.stable else None,
         )
-        log.hand_out(ready.committed)
+        ready = tuple.__new__(Ready, fields)
+        log.hand_out(committed)
         core.messages, core.messages_after_sync, core.read_states = [], [], []
         self._loopback, core.loopback = core.loopback, []
         self._hard_state, self._soft_state = hard_state or self._hard_state, soft_state
@@ -428,8 +448,10 @@ class RawNode:
         for message in self._loopback:
             self._core.step(message)
         self._loopback = []
-        self.stored(ready)
-        self.applied_all(ready)
+        if ready.log_end or ready.snapshot:
+            self.stored(ready)
+        if ready.committed:
+            self.applied_all(ready)
 
     def stored(self, ready: Ready) -> None:
         """Note that all that ``ready`` and those before it wanted stored is on disk, and synced."""
@@ -445,7 +467,9 @@ class RawNode:
         """Note that the machine has what ``ready`` had committed."""
         committed = ready.committed
         if committed:
-            size = sum([len(entry.data) for entry in committed])
+            size = 0
+            for entry in committed:
+                size += len(entry.data)
             self._core.applied_to(committed[-1].index, len(committed), size)
 
 

@@ -38,10 +38,12 @@ def broadcast_append(core: Core) -> None:
 
 def broadcast_commit(core: Core) -> None:
     """Tell every follower how far the log is committed: at once, or when the batch is asked to."""
-    if core.config.batch:
-        core.news_due = True
-    else:
+    if not core.config.batch:
         broadcast_append(core)
+        return
+    for node, progress in core.progress.items():
+        if progress.commit_sent < core.awaited and node != core.id:
+            core.news_due = True
 
 
 def send_commit(core: Core, node: NodeId) -> None:
@@ -200,7 +202,7 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
         broadcast_commit(core)
     elif not is_own and progress.can_bump_commit(core.log.committed):
         if core.config.batch:
-            core.news_due = True
+            core.news_due = core.news_due or progress.commit_sent < core.awaited
         else:
             send_append(core, message.from_, progress)
     if is_own:
@@ -312,6 +314,10 @@ def _answer_read(core: Core, index: Index, request: ReadRequest) -> None:
     if request.requester == core.id:
         core.read_states.append(ReadState(index, request.context))
     else:
+        # The reader waits for this commit, which may be that of a quiet entry.
+        core.awaited = max(core.awaited, index)
+        if core.config.batch:
+            send_commit(core, request.requester)
         core.send(
             MessageType.READ_INDEX_RESPONSE,
             request.requester,

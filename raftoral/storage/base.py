@@ -66,6 +66,10 @@ class NodeStore:
         self._groups: dict[GroupId, GroupStore] = {}
         self.dirty: dict[GroupId, GroupStore] = {}
         """The groups that have something to flush; for this package only."""
+        self.appended: dict[GroupId, GroupStore] = {}
+        """Those of them that have new entries; for this package only."""
+        self.state_can_wait = True
+        """Whether only entries and the writes of machines are buffered; for this package only."""
         self._unsynced = False
         self._failure: StorageFailed | None = None
         self._identity = self._read_identity()
@@ -152,6 +156,7 @@ class NodeStore:
             store.abandon()
         self._groups.clear()
         self.dirty.clear()
+        self.appended.clear()
         self.write(batch, sync=True)
 
     # -------------------------------------------------------------- groups
@@ -187,6 +192,7 @@ class NodeStore:
         if store is not None:
             store.abandon()
         self.dirty.pop(group, None)
+        self.appended.pop(group, None)
         batch = self._disk.batch()
         batch.delete_range(records.group_prefix(group), records.group_end(group))
         key = records.vote_key(group)
@@ -209,9 +215,25 @@ class NodeStore:
             for store in self.dirty.values():
                 store.collect(batch)
             self.dirty.clear()
+            self.appended.clear()
+            self.state_can_wait = True
             self.write(batch, sync=sync)
         elif sync and self._unsynced:
             self.write(None, sync=True)
+
+    def sync_logs(self) -> None:
+        """Do `flush` with a sync, but leave what the machines have written for a later one, if that is possible.
+
+        After a crash the logs bring it back. So a key that each entry changes is written once for many rounds.
+        """
+        if not (self.state_can_wait and self.appended):
+            self.flush(sync=True)
+            return
+        batch = self._disk.batch()
+        for store in self.appended.values():
+            store.collect_log(batch)
+        self.appended.clear()
+        self.write(batch, sync=True)
 
     def close(self) -> None:
         """Flush, sync and let go of the disk; after a failure, let go only."""

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from raftoral.storage.base import NodeStore
     from raftoral.storage.disk import Batch, Disk
 
+_CONF: Final = EntryKind.CONF
+
 CACHED_KEYS_MAX: Final = 256
 CACHED_BYTES_MAX: Final = 512
 """A group keeps so many values of its machine in memory, each at most so large."""
@@ -203,9 +205,12 @@ class GroupStore:
             return
         assert self.applied < entries[0][1], (self.applied, entries[0][1])
         self.log.append(entries)
-        self._set(records.TAIL, [self.log.last, entries[-1][0]])
-        if any(kind is EntryKind.CONF for _, _, kind, _ in entries):
-            self._commit_counts = True
+        self._pending[records.TAIL] = [self.log.last, entries[-1][0]]
+        self._dirty[self.group] = self._node.appended[self.group] = self
+        for entry in entries:
+            if entry[2] is _CONF:
+                self._commit_counts = True
+                self._node.state_can_wait = False
 
     def set_hard_state(self, hard: HardState) -> None:
         """Take term, vote and commit index; the first two are buffered when they change.
@@ -266,7 +271,8 @@ class GroupStore:
     def stage(self) -> None:
         """Buffer what `machine` was written, with `applied`: one flush takes them together."""
         self._staged.absorb(self.machine)
-        self._set(records.APPLIED, [self.applied])
+        self._pending[records.APPLIED] = [self.applied]
+        self._dirty[self.group] = self
         if self._unstaged_conf is not None:
             self.set_conf(self._unstaged_conf)
             self._unstaged_conf = None
@@ -326,6 +332,12 @@ class GroupStore:
         self._machine.collect(self._staged.writes, batch)
         self._staged.clear()
 
+    def collect_log(self, batch: Batch) -> None:
+        """Move only the new entries into ``batch``; `NodeStore.sync_logs` calls it."""
+        self.log.collect(batch)
+        key = self._prefix + records.TAIL
+        batch.put(key, records.seal(key, self._pending.pop(records.TAIL)))
+
     def _collect_records(self, batch: Batch) -> None:
         for letter, fields in self._pending.items():
             key = self._prefix + letter
@@ -335,6 +347,7 @@ class GroupStore:
     def _set(self, letter: bytes, fields: list[Any]) -> None:
         self._pending[letter] = fields
         self._dirty[self.group] = self
+        self._node.state_can_wait = False
 
     def _read(self, letter: bytes) -> list[Any] | None:
         key = self._prefix + letter

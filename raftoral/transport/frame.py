@@ -43,6 +43,7 @@ class Kind(IntEnum):
     SNAPSHOT = 9  # transfer id, part number, kind of part, bytes
     SNAPSHOT_ACK = 10  # transfer id, parts taken, verdict
     BULK = 11  # as HELLO, on a connection for SNAPSHOT frames alone
+    IDLE = 12  # [group, term, commit index], ...; from format 3 on
 
 
 _KINDS: Final = tuple(Kind)

@@ -690,13 +690,13 @@ def test_an_error_in_a_tick_stops_the_node(place: str, error: type[BaseException
 
 def slow_down(node: Node) -> None:
     """Let every sync of a node seem to take almost an election timeout."""
-    flush = node.store.flush
+    write = node.store.write
 
-    def slow(*, sync: bool) -> None:
-        flush(sync=sync)
+    def slow(batch, *, sync: bool) -> None:
+        write(batch, sync=sync)
         node.store.sync_seconds = 0.04
 
-    node.store.flush = slow  # type: ignore[method-assign]  # pretends to be slow
+    node.store.write = slow  # type: ignore[method-assign]  # pretends to be slow
 
 
 def test_a_slow_disk_does_not_lead() -> None:

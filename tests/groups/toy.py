@@ -107,13 +107,14 @@ class Node:
         self.host.on_snapshot = lambda gid, index: self.snapshots.append((gid, index))
         self.host.on_failure = self.failures.append
         self.host.members_of = lambda _gid: [NodeId(1), NodeId(2), NodeId(3)]
-        flush = self.store.flush
+        self.host.sleep.with_peers = True
+        write = self.store.write
 
-        def counted(*, sync: bool) -> None:
+        def counted(batch, *, sync: bool) -> None:
             self.flushes.append(sync)
-            flush(sync=sync)
+            write(batch, sync=sync)
 
-        self.store.flush = counted  # type: ignore[method-assign]  # counts and passes on
+        self.store.write = counted  # type: ignore[method-assign]  # counts and passes on
         self.cluster.introduce()
         self.host.start()
 

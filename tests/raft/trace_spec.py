@@ -333,7 +333,8 @@ class Spec:
         found = next((each for each in self.messages if agrees(each, msg)), None)
         need(found is not None, "no such message is under way")
         assert found is not None
-        self.messages[found] -= 1
+        # The network may duplicate any message. An IDLE frame repeats the last heartbeats of its groups.
+        self.messages[found] -= found.kind != "MsgHeartbeat"
         if not self.messages[found]:
             del self.messages[found]
         node = self.nodes[found.to]

@@ -90,3 +90,39 @@ def test_a_flipped_bit_is_known_until_it_is_gone() -> None:
     group.append([entry(2, 3)])
     node.flush(sync=True)
     assert not disk.damaged()
+
+
+def test_the_sync_of_a_round_leaves_the_machine_for_later():
+    """After a crash the state and its index are those of one moment, and the log has the rest."""
+    disk = SimDisk()
+    node, group = begun(disk)
+    group.append([entry(2)])
+    group.machine.put(b"key", b"value")
+    group.set_applied(Index(2))
+    group.stage()
+    group.append([entry(3)])
+    node.sync_logs()
+    assert group.machine.get(b"key") == b"value"
+    disk.crash()
+    again = NodeStore(disk).group(G)
+    assert (again.last_index(), again.applied, again.machine.get(b"key")) == (3, 1, None)
+
+
+def test_a_vote_and_a_compaction_never_wait():
+    """The state goes with them, since the entries that would bring it back are gone."""
+    disk = SimDisk()
+    node, group = begun(disk)
+    group.append([entry(2)])
+    group.machine.put(b"key", b"value")
+    group.set_applied(Index(2))
+    group.stage()
+    group.compact(Index(2))
+    group.append([entry(3)])
+    node.sync_logs()
+    group.set_hard_state(HardState(Term(3), NodeId(2), Index(2)))
+    group.append([entry(4, 3)])
+    node.sync_logs()
+    disk.crash()
+    again = NodeStore(disk).group(G)
+    assert (again.first_index(), again.applied, again.machine.get(b"key")) == (3, 2, b"value")
+    assert again.initial_state()[0][:2] == (3, 2)

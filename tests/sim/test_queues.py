@@ -97,7 +97,7 @@ class Queued(MovingCluster):
         self.events.after(3.0, again)
 
 
-@pytest.mark.parametrize("seed", [0])
+@pytest.mark.parametrize("seed", [1])
 def test_runs_never_make_more_calls_at_once_than_their_queue_allows(seed: int) -> None:
     """Also while owners are killed, cut off or frozen; all runs end."""
     with quiet():

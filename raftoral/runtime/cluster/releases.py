@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral import __version__
 from raftoral.errors import RaftoralError, ReleaseTooOld, Unavailable, UsageError
-from raftoral.formats import NEWEST, OLDEST, RELEASES
+from raftoral.formats import IDLE_FRAMES, NEWEST, OLDEST, RELEASES
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import UseFormat, needed_format
@@ -57,6 +57,7 @@ class Releases:
         if now > NEWEST:
             raise ReleaseTooOld(f"the cluster writes format {now}, and this release reads {NEWEST}")
         self._host.use_format(now)
+        self._host.sleep.with_peers = now >= IDLE_FRAMES
         if now == NEWEST:
             self._host.refusal = None  # Nothing that this release writes is newer.
         for node in management.nodes(self._routing.topology):

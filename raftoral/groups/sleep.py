@@ -1,0 +1,148 @@
+"""Which groups get no ticks, because nothing happens in them.
+
+A leader whose members all know that the whole log is committed would send the same heartbeats at each beat. Its
+node lists such groups in one IDLE frame per peer instead, each with its term and commit index. The list stands for
+those heartbeats: a follower that is awake steps them, and one that has nothing to learn from them sleeps. It wakes
+if its entry changes or the frames stop, and then gets the ticks since the last one, so elections start as early
+as without sleep.
+
+Safety does not depend on any of this. A sleeping group still takes every message, proposal and read, and an
+outdated entry is a delayed heartbeat.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from raftoral.errors import PeerError
+from raftoral.ids import MANAGEMENT, NOBODY
+from raftoral.raft.messages import Message, MessageType
+from raftoral.transport.frame import Frame, Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from raftoral.groups.group import Group
+    from raftoral.ids import GroupId, Index, NodeId, Term
+
+MISSED_BEATS: Final = 2
+"""A peer that misses more beats than this wakes the groups that it shares with this node."""
+
+_Listed: TypeAlias = "dict[GroupId, tuple[Term, Index]]"
+
+
+class Sleep:
+    """The sleeping groups of one node. Groups fall asleep and wake only at beats, so their heartbeats stay together."""
+
+    def __init__(self, node: NodeId, beat_ticks: int, is_silent: Callable[[NodeId], bool]) -> None:
+        """``is_silent`` says whether a peer has missed more than `MISSED_BEATS`."""
+        self.with_peers = False
+        """Whether all nodes read IDLE frames. Until then only groups without other members sleep."""
+        self.voters: set[NodeId] = set()
+        """The nodes that vote with this one in a sleeping group."""
+        self._node = node
+        self._beat_ticks = beat_ticks
+        self._is_silent = is_silent
+        self._asleep: dict[GroupId, tuple[NodeId, Collection[NodeId]]] = {}
+        """The leader of each sleeping group that has other members, and `Group.fellow_voters`."""
+        self._sent: dict[NodeId, _Listed] = {}
+        self._frames: dict[NodeId, Frame] | None = {}
+        """None once a group has fallen asleep or woken, until the next frames are sent."""
+        self._bodies: dict[NodeId, list[object]] = {}
+        self._received: dict[NodeId, _Listed] = {}
+        self._received_at: dict[NodeId, int] = {}
+        self._unlisted: list[GroupId] = []
+
+    # -------------------------------------------------------------- frames
+    def frames(self) -> Iterable[tuple[NodeId, Frame]]:
+        """Return the IDLE frames of this beat."""
+        if self._frames is None:
+            self._frames = {
+                peer: Frame(Kind.IDLE, MANAGEMENT, [[gid, *at] for gid, at in listed.items()])
+                for peer, listed in self._sent.items()
+                if listed
+            }
+        return self._frames.items()
+
+    def heartbeats(
+        self, sender: NodeId, frame: Frame, tick: int, awake: Collection[GroupId]
+    ) -> list[tuple[GroupId, Message]]:
+        """Take an IDLE frame; return the heartbeats that it stands for in the groups that are ``awake``."""
+        if frame.body != self._bodies.get(sender):
+            before, now = self._received.get(sender, {}), _listed(frame)
+            self._unlisted += [gid for gid, at in before.items() if now.get(gid) != at]
+            self._bodies[sender], self._received[sender] = frame.body, now
+        self._received_at[sender] = tick
+        listed = self._received[sender]
+        return [
+            (gid, Message(MessageType.HEARTBEAT, self._node, sender, at[0], commit=at[1]))
+            for gid in awake
+            if (at := listed.get(gid)) is not None
+        ]
+
+    # -------------------------------------------------------------- each beat
+    def overdue(self, tick: int) -> list[GroupId]:
+        """Return the groups whose leader lists them no longer, or of which a member is silent."""
+        found, self._unlisted = self._unlisted, []
+        for peer, at in self._received_at.items():
+            if tick - at > MISSED_BEATS * self._beat_ticks and peer in self._bodies:
+                del self._bodies[peer]
+                found += self._received.pop(peer)
+        for peer, listed in self._sent.items():
+            if listed and self._is_silent(peer):
+                found += listed
+        return found
+
+    def awake_among(self, groups: dict[GroupId, Group], tick: int) -> dict[GroupId, Group]:
+        """Let those of ``groups`` sleep that can; return the others."""
+        awake = {}
+        for gid, group in groups.items():
+            leader = self._asleep[gid][0] if gid in self._asleep else NOBODY
+            if leader:
+                self._wake(gid)
+            if group.is_idle and self._falls_asleep(group):
+                continue
+            awake[gid] = group
+            if leader and leader == group.raw.leader != self._node:
+                missed = tick - self._received_at[leader]
+                for _ in range(missed - missed % self._beat_ticks):
+                    group.raw.tick()
+        if self._frames is None:
+            self.voters = {node for _, voters in self._asleep.values() for node in voters}
+        return awake
+
+    def forget(self, gid: GroupId) -> None:
+        """Drop a group that leaves this node."""
+        if gid in self._asleep:
+            self._wake(gid)
+
+    def _wake(self, gid: GroupId) -> None:
+        del self._asleep[gid]
+        for listed in self._sent.values():
+            listed.pop(gid, None)
+        self._frames = None
+
+    def _falls_asleep(self, group: Group) -> bool:
+        raw = group.raw
+        if raw.is_alone:
+            return True
+        at = raw.term, raw.commit
+        if raw.is_leader:
+            peers = raw.conf.members() - {self._node}
+            if not (self.with_peers and raw.is_settled) or any(map(self._is_silent, peers)):
+                return False
+            for peer in sorted(peers):
+                self._sent.setdefault(peer, {})[group.gid] = at
+        elif self._received.get(raw.leader, {}).get(group.gid) != at:
+            return False
+        self._asleep[group.gid] = raw.leader, group.fellow_voters
+        self._frames = None
+        return True
+
+
+def _listed(frame: Frame) -> _Listed:
+    """Return what an IDLE frame lists; `PeerError` if it is malformed."""
+    for each in frame.body:
+        if type(each) is not list or [*map(type, each)] != [int, int, int]:
+            raise PeerError("the peer sent an IDLE frame with a body of another shape")
+    return {gid: (term, commit) for gid, term, commit in frame.body}
