@@ -8,12 +8,13 @@ kinds, 5 for what a codec has sealed, 6 before a tag of `raftoral.tagged`). Read
 from __future__ import annotations
 
 import re
+import sys
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from functools import partial
 from math import isfinite
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, cast
 
 import msgpack
 import msgspec
@@ -77,6 +78,12 @@ class Sealed:
     data: bytes
 
 
+def pack_sealed(digest: bytes, data: bytes) -> bytes:
+    """Return `pack` of a `Sealed`."""
+    packed: bytes = _pack(tuple.__new__(msgpack.ExtType, (_SEALED, _SEAL + digest + data)))
+    return packed
+
+
 def may_be_sealed(data: bytes) -> bool:
     """Return False if packed bytes surely hold no `Sealed`, without reading them."""
     return _SEAL in data
@@ -84,7 +91,10 @@ def may_be_sealed(data: bytes) -> bool:
 
 def bare(data: bytes) -> bytes:
     """Return bytes that are equal for equal values: no tags, and of each `Sealed` only the digest."""
-    data = _changed(data, essence)
+    if data.startswith(_UNSORTED) and (flat_map := _unpack_flat(data)) is not None:
+        data = _pack(dict(sorted(flat_map.items())))
+    else:
+        data = _changed(data, essence)
     if _SEAL not in data:
         return data
 
@@ -184,6 +194,8 @@ def unpack(data: bytes, depth_max: int = DEPTH_MAX) -> Value:
     number, length or kind in another form than the one that `pack` chooses, nothing nested deeper
     than ``depth_max``. Callers bound ``data`` before.
     """
+    if depth_max > 0 and (flat_map := _unpack_flat(data)) is not None:
+        return flat_map
     value = unpack_trusted(data)
     if not _is_canonical(value, data, depth_max):
         raise CorruptionError("these bytes hold no stored value: not in the canonical form")
@@ -220,6 +232,8 @@ def unpack_first(data: bytes, count: int) -> list[Any]:
 
 def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
     """Return whether ``data``, which was read as ``value``, is what `pack` makes of that."""
+    if type(value) is Sealed:
+        return data == pack_sealed(value.digest, value.data)
     try:
         if _MANY_FORMS.search(data) or (
             len(data) > depth_max and len(data.translate(None, _NO_CONTAINER)) > depth_max
@@ -404,7 +418,56 @@ def _at(place: list[str | int], names: Sequence[str]) -> str:
     return f"`{text.lstrip('.')}`" if text else "the value"
 
 
+# ------------------------------------------------------------------ flat maps
+# A map of atoms is the most common result of an activity, and every member checks each result. Here msgspec
+# checks types and ranges while it reads, so no Python code visits the items.
+_ATOMS: Final = frozenset({type(None), bool, int, float, str})
+_Int: TypeAlias = Annotated[int, msgspec.Meta(ge=INT_MIN, le=INT_MAX)]
+_Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+_read_flat: Final = msgspec.msgpack.Decoder(dict[str, bool | _Int | _Finite | str | None]).decode
+_FLAT_HEADS: Final = frozenset(bytes([first]) for first in (*range(0x81, 0x90), 0xDE))
+"""How a map of 1 to 65,535 items begins."""
+_UNSORTED: Final = _pack([_MARK, "", None])[:-1]
+"""What stands before a map that keeps the order of its keys."""
+
+
+def _unpack_flat(data: bytes) -> dict[str, Value] | None:
+    """Return the flat map of canonical bytes; None for any other bytes."""
+    plain = data.removeprefix(_UNSORTED)
+    if plain[:1] not in _FLAT_HEADS:
+        return None
+    try:
+        items: Any = _read_flat(plain)
+    except UNREADABLE:
+        return None
+    if pack_record(items) != plain:
+        return None
+    if len(plain) < len(data):
+        return TaggedMap(items)
+    return items if [*items] == sorted(items) else None
+
+
+def pack_flat(value: dict[Any, Any]) -> tuple[Value, bytes] | None:
+    """Return the stored form of a flat map, which keeps the order of its keys, and `pack_value` of that.
+
+    None if it is another map, or cannot be stored as it is.
+    """
+    if not (_ATOMS.issuperset(map(type, value.values())) and {*map(type, value)} == {str}):
+        return None
+    try:
+        data = _pack(value)
+        items: Any = _read_flat(data)
+    except (*UNREADABLE, OverflowError):
+        return None
+    if data[:1] not in _FLAT_HEADS or len(_UNSORTED) + len(data) > VALUE_BYTES_MAX:
+        return None
+    return (items, data) if [*items] == sorted(items) else (TaggedMap(items), _UNSORTED + data)
+
+
 # ------------------------------------------------------------------ records of our own
+Packed: TypeAlias = msgspec.Raw
+"""A field of a record that is left as its bytes, for `pack_record` and `record_reader`."""
+
 pack_record: Final[Callable[[Sequence[Any]], bytes]] = msgspec.msgpack.Encoder().encode
 """Return the bytes of one of the library's own records: a list of ints, texts and bytes.
 

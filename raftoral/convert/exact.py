@@ -77,7 +77,7 @@ class Values:
 
     def stored(self, value: object, kind: Any, at: str = "") -> Value:
         """Return the stored form of a value that comes back as ``kind``; raw data is validated here, once."""
-        if (kind is Any or type(value) is kind) and _is_plain(value):
+        if (kind is Any or type(value) is kind) and are_plain((value,)):
             return value  # type: ignore[return-value]
         if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_data(value)):
             return self.data(value, at)
@@ -156,7 +156,7 @@ class Values:
 
         The second is None if there are no such fields.
         """
-        if not kwargs and all(map(_is_plain, args)):
+        if not kwargs and are_plain(args):
             return [args, {}], None  # type: ignore[list-item]
         stored = [_guarded("args", _fingerprint, [*args]), _guarded("kwargs", _fingerprint, kwargs)]
         left_out: list[object] = []
@@ -180,12 +180,16 @@ class Values:
 EXACT_VALUES: Final = Values()
 
 
-def _is_plain(value: Any) -> bool:
-    """Return whether a value is its own stored form, so that there is nothing to write and to compare."""
-    kind = type(value)
-    if kind is int:
-        return INT_MIN <= value <= INT_MAX  # type: ignore[no-any-return]
-    return value.isascii() if kind is str else kind in AS_STORED
+def are_plain(values: Sequence[Any]) -> bool:
+    """Return whether each value is its own stored form, so that there is nothing to write and to compare."""
+    for value in values:
+        kind = type(value)
+        if kind is int:
+            if not INT_MIN <= value <= INT_MAX:
+                return False
+        elif not (value.isascii() if kind is str else kind in AS_STORED):
+            return False
+    return True
 
 
 def _is_data(value: Any, depth: int = 0) -> bool:

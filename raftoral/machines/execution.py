@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import ReleaseTooOld, UsageError
-from raftoral.ids import Index, Millis
 from raftoral.kv import Overlay
 from raftoral.machines import (
     callbacks,
@@ -53,6 +52,7 @@ from raftoral.machines.step import Refused, Step
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from raftoral.ids import Index, Millis
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Result
     from raftoral.machines.command import Command
@@ -89,8 +89,8 @@ class Execution:
         Returns its result, ``["ok", ...]`` or ``["refused", code, message, ...]``, and the events
         in the order in which they happened.
         """
-        now = Millis(max(at, runs.clock(txn)))
-        txn.put(layout.CLOCK, layout.u64(now))
+        now = max(at, runs.clock(txn))
+        txn.put(layout.CLOCK, now.to_bytes(8, "big"))
         step = Step(txn, index, now)
         return _apply(step, command, depth=0), step.events
 
@@ -178,7 +178,7 @@ def _apply(step: Step, data: bytes, depth: int) -> Result:
 def _whole(step: Step, handler: Callable[[Step, Any], Result], command: Command) -> Result:
     """Apply a command wholly or not at all: it is played on a draft, which a refusal drops."""
     draft = Overlay(step.txn)
-    playing = Step(draft, step.index, step.now, origin=step.origin)
+    playing = Step(draft, step.index, step.now, [], step.origin)
     result = handler(playing, command)
     draft.pour(step.txn)
     step.events += playing.events

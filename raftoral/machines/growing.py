@@ -37,7 +37,7 @@ def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded |
 def grow(step: Step, old: Run, run: Run, events: list[bytes]) -> Run:
     """Append events to ``old``, which makes it ``run``; store it and emit the events."""
     grown = runs.append(step.txn, run, history.in_history(events), step.now)
-    if not grown.warned and _long(grown):
+    if not grown.warned and not is_short(grown.length, grown.size):
         grown = grown._replace(warned=True)
         text = (
             f"its history has {grown.length:,} events in {grown.size:,} bytes, a quarter of a bound"
@@ -55,8 +55,9 @@ def _full(run: Run) -> bool:
     return run.length >= history.HISTORY_EVENTS_MAX or run.size >= history.HISTORY_BYTES_MAX
 
 
-def _long(run: Run) -> bool:
-    return 4 * run.length > history.HISTORY_EVENTS_MAX or 4 * run.size > history.HISTORY_BYTES_MAX
+def is_short(length: int, size: int) -> bool:
+    """Return whether a history of so many events and bytes is within a quarter of its bounds."""
+    return 4 * length <= history.HISTORY_EVENTS_MAX and 4 * size <= history.HISTORY_BYTES_MAX
 
 
 def arrive(step: Step, old: Run, run: Run, event: history.Event) -> Run:

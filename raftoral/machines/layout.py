@@ -75,6 +75,7 @@ def number_of(data: bytes | None) -> int:
     return int.from_bytes(data or b"", "big")
 
 
+@lru_cache(1_024)
 def run_prefix(run_id: str) -> bytes:
     """Return the prefix of everything of one run.
 
@@ -84,6 +85,7 @@ def run_prefix(run_id: str) -> bytes:
     return b"r/%b/" % run_id.replace("/", "\x01").encode()
 
 
+@lru_cache(1_024)
 def record_key(run_id: str) -> bytes:
     """Return the key of a run's record."""
     return run_prefix(run_id) + b"s"

@@ -5,6 +5,7 @@ Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
 
 
+@lru_cache(1_024)
 def slot_of(run_id: str) -> int:
     """Return the slot, 0 to 1,023, that a run (or a schedule) belongs to."""
     return int.from_bytes(blake2b(run_id.encode(), digest_size=4).digest(), "big") % SLOTS

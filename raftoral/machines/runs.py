@@ -260,6 +260,26 @@ def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> R
     return tuple.__new__(Run, fields)
 
 
+_RECENT_MAX: Final = 512
+_recent: Final[dict[bytes, tuple[bytes, Run]]] = {}
+"""Records that were just read or extended, by key, each with its bytes. `find` compares those, so this is no state."""
+
+
+def _remember(key: bytes, data: bytes, run: Run) -> None:
+    if len(_recent) >= _RECENT_MAX:
+        _recent.clear()
+    _recent[key] = data, run
+
+
+def extend(txn: Transaction, found: Run, events: Sequence[bytes], at: Millis) -> Run:
+    """Do `append` and `put` for a run as `find` returned it. No index changes."""
+    run = append(txn, found, events, at)
+    key, data = layout.record_key(run.id), run.encode()
+    txn.put(key, data)
+    _remember(key, data, run)
+    return run
+
+
 def remove(txn: Transaction, run: Run) -> None:
     """Remove a run's record and indexes; its sections, and `search.clear` before, are for the caller."""
     txn.delete(layout.record_key(run.id))
@@ -272,8 +292,16 @@ def remove(txn: Transaction, run: Run) -> None:
 # ------------------------------------------------------------------ reading
 def find(reader: Reader, run_id: RunId) -> Run | None:
     """Return the record of a run, or None."""
-    data = reader.get(layout.record_key(run_id))
-    return None if data is None else _decode(run_id, data)
+    key = layout.record_key(run_id)
+    data = reader.get(key)
+    if data is None:
+        return None
+    recent = _recent.get(key)
+    if recent is not None and recent[0] == data and recent[1][0] == run_id:
+        return recent[1]
+    run = _decode(run_id, data)
+    _remember(key, data, run)
+    return run
 
 
 def history(
@@ -281,6 +309,14 @@ def history(
 ) -> list[bytes]:
     """Return the events of a run from position ``start`` on; None is its newest generation."""
     return [data[STAMP_BYTES:] for data in _stored(reader, run_id, start, generation)]
+
+
+def live_history(reader: Reader, run_id: RunId) -> list[bytes]:
+    """Return the events of a live run. That of a new one is read by its key, which is cheaper than a scan."""
+    now = find(reader, run_id)
+    if now is not None and now.live and now.length == 1:
+        return [event(reader, now, 0)]
+    return history(reader, run_id)
 
 
 def beside(reader: Reader, run: Run) -> list[bytes]:

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.machines import callbacks, children, generations, mail, runs, tracking
-from raftoral.machines.growing import ended, finish, grow, too_long
+from raftoral.machines.events import Settled
+from raftoral.machines.growing import ended, finish, grow, is_short, too_long
 from raftoral.replay import history
-from raftoral.replay.history import RunEnded
+from raftoral.replay.history import ActivityEnded, RunEnded
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,6 +33,16 @@ def settle(step: Step, command: commands.Settle) -> Result:
         why = "another owner" if command.epoch != run.epoch else "the history went on"
         return ["refused", "stale", why, run.epoch, run.length]
     events = _decoded(command)
+    if (
+        len(events) == 1
+        and type(events[0]) is ActivityEnded
+        and not (run.beside or command.caught_up)
+        and is_short(run.length + 1, run.size + len(command.events[0]))
+    ):
+        # The most common settlement changes nothing but the history.
+        grown = runs.extend(step.txn, run, command.events, step.now)
+        step.events.append(Settled(grown, run.length, command.events))
+        return ["ok", grown.length]
     last = events[-1] if events else None
     stop = None
     if not isinstance(last, history.ContinuedAsNew):
@@ -54,10 +65,10 @@ def settle(step: Step, command: commands.Settle) -> Result:
 def _decoded(command: commands.Settle) -> list[history.Event]:
     """Return the events of a settlement, each of the right form, and what ends it at its end."""
     events = command.events
-    sizes = [*map(len, events)]
-    if not (
-        0 < min(sizes) <= max(sizes) <= history.EVENT_BYTES_MAX if sizes else command.caught_up
-    ):
+    fits = bool(events) or command.caught_up
+    for data in events:
+        fits = fits and 0 < len(data) <= history.EVENT_BYTES_MAX
+    if not fits:
         raise UsageError(
             f"a settlement has events, each of at most {history.EVENT_BYTES_MAX:,} bytes"
         )
@@ -65,7 +76,7 @@ def _decoded(command: commands.Settle) -> list[history.Event]:
         decoded = [*map(history.take, events)]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
-    if not _LAST.isdisjoint(map(type, decoded[:-1])):
+    if len(decoded) > 1 and not _LAST.isdisjoint(map(type, decoded[:-1])):
         raise UsageError("nothing comes after the end of a run, or of a generation")
     return decoded
 

@@ -34,6 +34,7 @@ from raftoral.replay.history import (
     chained,
     decode,
     encode,
+    encode_result,
     is_inside,
 )
 from raftoral.replay.memory import Memory
@@ -166,12 +167,14 @@ class Committed:
 class AttemptEnded:
     """The attempt at ``path`` ended: in a stored value, or in an exception.
 
-    ``typed`` says that the value was checked by a type, which may hold floats.
+    ``typed`` says that the value was checked by a type, which may hold floats. ``packed`` are its bytes, if
+    the caller has them.
     """
 
     path: str
     outcome: Value | BaseException
     typed: bool = False
+    packed: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,8 +433,7 @@ class RunOwner:
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
                     self._permits.pop(path, None)
-                    event = self._attempt_event(wait, happened.outcome, typed=happened.typed)
-                    self._answer(path, event)
+                    self._answer(path, self._attempt_event(wait, happened))
             case HeartbeatTold(path, details):
                 if path in self._attempts:
                     self._answer(path + BEAT, encode(HeartbeatNoted(path, details)))
@@ -492,12 +494,15 @@ class RunOwner:
             # Its claim is recorded: without this the next owner would take the attempt as made.
             self._answer(path, encode(deciding.not_made(wait, refusal.reason, self.now())))
 
-    def _attempt_event(
-        self, wait: ComputeWait, outcome: Value | BaseException, *, typed: bool
-    ) -> bytes:
+    def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
         """Return the event of an attempt that ended, also if its outcome only fits without the event."""
+        if ended.packed and (
+            data := encode_result(wait.path, wait.call, ended.packed, wait.attempt)
+        ):
+            return data
+        outcome = ended.outcome
         try:
-            floats = typed or isinstance(outcome, BaseException)
+            floats = ended.typed or isinstance(outcome, BaseException)
             return encode(deciding.attempted(wait, outcome, self), floats=floats)
         except (InvalidInput, LimitExceeded) as unfit:
             smaller = deciding.unstorable(wait, outcome, unfit)
@@ -637,7 +642,8 @@ class RunOwner:
             return NOTHING
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
-        bug = self.bug()
+        is_sound = replay is not None and not (replay.bugs or self.slow) and self._losses == ()
+        bug = "" if is_sound else self.bug()
         if bug and self.run.encrypted:
             bug = WITHHELD
         if self.run.restored and not bug:
@@ -678,7 +684,7 @@ class RunOwner:
         if not (self._todo or replay.changed or self._takers or self._parts):
             settle = self._settlement(replay)
             return NOTHING if settle is None else Ready(settle, self._flight.round)
-        todo = _Todo([], [], [], [], [], [])
+        todo = tuple.__new__(_Todo, ([], [], [], [], [], []))
         try:
             # First drop all answers that nothing waits for, so that they do not count as a full settlement.
             for wait in self._open_waits(replay, todo.drop):
@@ -695,9 +701,8 @@ class RunOwner:
         if settle is None and not parts and not any(todo):
             return NOTHING
         begin, queue, stop, drop, wake, aside = todo
-        return Ready(
-            settle, self._flight.round, begin, queue, stop, drop, wake, "", None, aside, parts
-        )
+        fields = settle, self._flight.round, begin, queue, stop, drop, wake, "", None, aside, parts
+        return tuple.__new__(Ready, fields)
 
     def _release_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
         """Return the parts whose attempts continue. An `at_most_once` step cannot continue anywhere else."""
@@ -836,12 +841,6 @@ class RunOwner:
                 self.held and path not in self._claimed
             ) or self._is_unable(wait):
                 pass  # The next owner begins it; but what this one claimed no other may begin.
-            case deciding.Settle(_, takes=True):
-                self._takers[path] = None
-            case deciding.Settle(event):
-                self._answer_with(wait, event)
-                if isinstance(event, ActivityEnded) and self._let_go(path):
-                    todo.drop.append(path)  # Its deadline has passed, or it waits in a queue.
             case deciding.Begin():
                 assert isinstance(wait, ComputeWait)
                 self._claimed.pop(path, None)
@@ -849,6 +848,12 @@ class RunOwner:
                 todo.begin.append(wait)
                 if decision.until is not None:
                     todo.wake.append((path, decision.until))
+            case deciding.Settle(_, takes=True):
+                self._takers[path] = None
+            case deciding.Settle(event):
+                self._answer_with(wait, event)
+                if isinstance(event, ActivityEnded) and self._let_go(path):
+                    todo.drop.append(path)  # Its deadline has passed, or it waits in a queue.
             case deciding.Enqueue(until):
                 assert isinstance(wait, ComputeWait)
                 if path not in self._permits:

@@ -22,6 +22,8 @@ def obstacle(registry: Registry, call: Invocation) -> str:
         if call.unbound or call.activity in registry.activities:
             return "needs an object. Register its bound method: Registry(activities=[shop.price])"
         return "is not registered. Add it to the node's Registry"
+    if type(function) is FunctionType and not call.kwargs:
+        return _cached(function, len(call.args), ())
     return unbound(function, len(call.args), dict(call.kwargs))
 
 

@@ -13,6 +13,7 @@ Pure state: no clock, no I/O. A refusal is a value, since every node must end in
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias, get_args
 from zlib import crc32
 
@@ -69,6 +70,10 @@ class Standing(NamedTuple):
     rollback: Sequence[int] = ()
 
 
+_decoded: Final = lru_cache(16)(Definition.decode)
+"""Each start reads a definition."""
+
+
 def _key(name: str, version: int, kind: bytes = b"d") -> bytes:
     """Return the key of a version's definition, with ``s`` of its standing, with ``r`` of its revisions."""
     return kind + b"/" + name.encode() + b"/" + version.to_bytes(4, "big")
@@ -79,7 +84,7 @@ def find(reader: Reader, name: str, version: int) -> Definition | None:
     if not 0 < version < 2**32:
         return None
     data = reader.get(_key(name, version))
-    return None if data is None else Definition.decode(data)
+    return None if data is None else _decoded(data)
 
 
 def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Definition | None:
@@ -109,7 +114,7 @@ def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | No
             found = data
             if crc32(run_id.encode()) % 100 < now.percent:
                 break
-    return None if found is None else Definition.decode(found)
+    return None if found is None else _decoded(found)
 
 
 def shares(reader: Reader, name: str) -> dict[int, int]:

@@ -18,12 +18,19 @@ from __future__ import annotations
 import re
 from hashlib import blake2b
 from itertools import filterfalse
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.codec import (
+    UNREADABLE,
     VALUE_BYTES_MAX,
+    VALUE_DEPTH_MAX,
+    Packed,
     Sealed,
+    bounded,
     pack,
+    pack_record,
+    record_reader,
     trimmed,
     unpack,
     unpack_first,
@@ -31,6 +38,7 @@ from raftoral.codec import (
 )
 from raftoral.errors import CorruptionError, ReleaseTooOld
 from raftoral.replay.rules import is_known
+from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -414,6 +422,32 @@ def encode(event: Event, *, floats: bool = False) -> bytes:
     return pack(fields, floats=floats, bytes_max=EVENT_BYTES_MAX, names=_NAMES[kind])
 
 
+def encode_result(path: str, call: bytes, value: bytes, attempts: int) -> bytes | None:
+    """Return `encode` of an `ActivityEnded` whose result is packed already; None if that is too large."""
+    data = pack_record((_TAGS[ActivityEnded], path, call, True, Packed(value), attempts))
+    return data if len(data) <= EVENT_BYTES_MAX else None
+
+
+_RESULT_HEAD: Final = pack_record((_TAGS[ActivityEnded], *[None] * 5))[:-5]
+_read_result: Final = record_reader(
+    GenericAlias(tuple, (str, str, bytes, bool, Packed, bounded(int, ge=0, le=INT_MAX)))
+)
+
+
+def split_result(data: bytes) -> tuple[str, bytes, bytes, int] | None:
+    """Return the arguments for which `encode_result` writes ``data``; None if there are none.
+
+    The value is not checked.
+    """
+    if not data.startswith(_RESULT_HEAD):
+        return None
+    try:
+        _, path, call, ok, value, attempts = fields = _read_result(data)
+    except (*UNREADABLE, RecursionError):
+        return None
+    return (path, call, bytes(value), attempts) if ok and pack_record(fields) == data else None
+
+
 def named(event: Event) -> str:
     """Return how `raftoral.formats` calls a kind of event."""
     return f"event:{_TAGS[type(event)]}"
@@ -560,6 +594,14 @@ def take(data: bytes) -> Event:
     Its fields are checked too, since a replay, which reads only what a group has taken, trusts them.
     Raises `ReleaseTooOld` for an event that has a tag or a field more than this release knows.
     """
+    if (parts := split_result(data)) is not None:
+        path, call, value, attempts = parts
+        result = ActivityEnded(path, call, True, unpack(value, VALUE_DEPTH_MAX), attempts)
+        if len(data) <= _TAKEN_BYTES_MAX:
+            if len(_taken) >= _TAKEN_MAX:
+                _taken.clear()
+            _taken[data] = result
+        return result
     fields: Any = unpack(data)
     tag = fields[0] if isinstance(fields, list) and fields else None
     if isinstance(tag, str) and (tag not in _KINDS or len(fields) > len(_FIELDS[tag]) + 1):
@@ -568,10 +610,6 @@ def take(data: bytes) -> Event:
     check(event)
     if len(trimmed(event)) != len(fields) - 1:
         raise CorruptionError(f"this {type(event).__name__} holds a default that is left out")
-    if type(event) is ActivityEnded and event.ok and len(data) <= _TAKEN_BYTES_MAX:
-        if len(_taken) >= _TAKEN_MAX:
-            _taken.clear()
-        _taken[data] = event
     return event
 
 
@@ -592,16 +630,11 @@ def _fits_sealed(event: Event) -> bool:
 
 
 def _fits(event: Event) -> bool:
-    if type(event) is ActivityEnded:  # The most common one: a pattern takes three times as long.
-        unchecked: tuple[Any, ...] = event
-        path, call, ok, value, attempts = unchecked
-        return (
-            isinstance(path, str)
-            and isinstance(call, bytes)
-            and isinstance(attempts, int)
-            and (ok is True or (ok is False and _is_failure(value)))
-        )
     match event:
+        case RunEnded("completed", _):
+            return True
+        case ActivityEnded(str(), bytes(), bool(ok), value, int()):
+            return ok or _is_failure(value)
         case RunStarted(str(), int(), str(), _, int(), str(), int(), rules):
             return is_known(rules)
         case (
@@ -638,7 +671,7 @@ def _fits(event: Event) -> bool:
             return True
         case Resumed() | HistoryFull() | CompensationsRetried() | LimitsRenewed():
             return True
-        case ContinuedAsNew(dict() | list()) | RunEnded("completed", _):
+        case ContinuedAsNew(dict() | list()):
             return True
         case RunEnded("failed" | "cancelled" | "terminated", value):
             return _is_failure(value)

@@ -377,7 +377,10 @@ class Replay(Advancing):
                 self._lose_patience(branch)
             return
         self._drop(path)
-        self._hand_on(branch, event, wait)
+        if type(wait) is ComputeWait and type(event) is ActivityEnded:
+            self._computed(branch, wait, event)
+        else:
+            self._hand_on(branch, event, wait)
         self._pump()
 
     def _lose_patience(self, branch: Branch) -> None:
@@ -443,8 +446,6 @@ class Replay(Advancing):
 
     def _hand_on(self, branch: Branch, event: Any, wait: Wait) -> None:
         match event, wait:
-            case ActivityEnded(), ComputeWait():
-                self._computed(branch, wait, event)
             case SignalReceived() | UpdateAnswered(), SignalWait() | UpdateWait():
                 self._answer(branch, event, wait.effect.kind)
             case ValueRecorded(_, "now", int(at)), _:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.codec import bare, pack, pack_value, unpack, unpack_trusted
+from raftoral.codec import bare, pack, pack_flat, pack_record, pack_value, unpack, unpack_trusted
+from raftoral.convert.exact import EXACT_VALUES, are_plain
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, WorkflowFailed
 from raftoral.replay.failures import ended_by
 from raftoral.replay.history import (
@@ -61,6 +62,10 @@ def call_bytes(effect: Compute[Any], rules: Rules = CURRENT) -> bytes:
     has them, so that changing a default does not either.
     """
     call, values = effect.call, rules.values
+    if not call.kwargs and call.activity.isascii() and are_plain(call.args):
+        data = pack_record((call.activity, call.args, {}))
+        if len(data) <= CALL_BYTES_MAX:
+            return without_secrets(data)
     function = call.function
     floats = values.allows_floats(Any) or function is None or rules.hints.takes_float(function)
     given, whole = values.arguments(call.args, dict(call.kwargs))
@@ -151,7 +156,7 @@ def pack_result(effect: Compute[Any], value: object, rules: Rules = CURRENT) -> 
 
     Raises `WorkflowFailed` named ``BadResult`` when it cannot be stored, or would come back changed.
     """
-    return _result(effect.call.activity, effect.call.function, value, rules)[0]
+    return stored_result(effect.call.activity, effect.call.function, value, rules)[0]
 
 
 def result_bytes(
@@ -161,7 +166,7 @@ def result_bytes(
 
     Without a ``function`` it was called by name, and its caller gets plain data.
     """
-    return _result(activity, function, value, rules)[1]
+    return stored_result(activity, function, value, rules)[1]
 
 
 def result_of(data: bytes, function: Callable[..., Any], rules: Rules = CURRENT) -> Any:
@@ -169,9 +174,10 @@ def result_of(data: bytes, function: Callable[..., Any], rules: Rules = CURRENT)
     return rules.values.read(unpack(data), rules.hints.result_type(function))
 
 
-def _result(
+def stored_result(
     activity: str, function: Callable[..., Any] | None, value: object, rules: Rules
 ) -> tuple[Value, bytes]:
+    """Return both `pack_result` and `result_bytes`."""
     try:
         hints = rules.hints
         kind = (
@@ -179,6 +185,9 @@ def _result(
             if function is None
             else hints.to_store(function, "return", hints.result_type(function))
         )
+        is_untyped = rules.values is EXACT_VALUES and (kind is dict or kind is Any or kind is None)
+        if is_untyped and type(value) is dict and (both := pack_flat(value)):
+            return both
         stored = rules.values.result(value, kind)
         return stored, pack_value(stored)
     except (RaftoralError, RecursionError) as error:

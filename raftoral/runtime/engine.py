@@ -69,7 +69,6 @@ from raftoral.values import millis_since_epoch
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping, Sequence
 
-    from raftoral.machines import execution
     from raftoral.registry.app import Registry
     from raftoral.registry.definition import Definition
     from raftoral.runtime.cluster.joining import Membership
@@ -482,9 +481,8 @@ class Engine:
         if events and type(events[0]) is Rewritten:
             self._replaced(group, _index)
             return
-        told = cast("Sequence[execution.Event]", events)
-        self.executors[group].applied(told)
-        self.services.applied(group, told)
+        self.executors[group].applied(events)
+        self.services.applied(group, events)
 
     def _leads(self, group: GroupId, leads: bool) -> None:
         self.tally.elections += leads

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Span
     from raftoral.runtime.operations.base import Transport
     from raftoral.runtime.runs import Run
-    from raftoral.runtime.views import DefinitionView
+    from raftoral.runtime.views import DefinitionView, TokenView
     from raftoral.security.keys import Codec
     from raftoral.storage.folder import Claim
 
@@ -420,6 +420,11 @@ class Local(Calls):
 
     def _interceptors(self) -> Sequence[Interceptor]:
         return self._node.registry.interceptors
+
+    async def check_token(self, digest: str) -> TokenView:
+        """See `Calls.check_token`."""
+        access = self._node._running().services.access  # noqa: SLF001  # same module
+        return access.just_checked(digest) or await super().check_token(digest)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         return await self._node._deploy_python(workflow)  # noqa: SLF001  # same module

@@ -33,6 +33,7 @@ class GroupPort:
         self._engine = engine
         self._host = engine.host
         self._group = group
+        self._timeout_s = engine.config.request_timeout_s
         self._clock = asyncio.get_running_loop().time
 
     @property
@@ -40,7 +41,9 @@ class GroupPort:
         """The group's applied state."""
         return self._host.groups[self._group].state
 
-    def submit(self, command: bytes, tell: Callable[[Result | RaftoralError], None]) -> None:
+    def submit(
+        self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
+    ) -> None:
         """Put a command on its way into the group's log."""
         if self._is_full():
             tell(ProposalDropped("the disks of the group are full; this is tried again"))
@@ -51,7 +54,7 @@ class GroupPort:
             self._engine.tally.commits.add(self._clock() - began)
             tell(answer)
 
-        self._host.submit(self._group, command, self._engine.config.request_timeout_s, timed)
+        self._host.submit(self._group, command, self._timeout_s, timed, quiet)
 
     def now(self) -> Millis:
         """Return the group's clock."""
@@ -67,7 +70,8 @@ class GroupPort:
 
     def _is_full(self) -> bool:
         """Return whether the group writes nothing until its disks have room again."""
-        return self._engine.services.conditions.short.get(self._group) is Level.LAST
+        short = self._engine.services.conditions.short
+        return self._group in short and short[self._group] is Level.LAST
 
     def published(self) -> bool:
         """Return whether the group has applied this start's `Publish`."""

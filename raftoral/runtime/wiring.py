@@ -6,7 +6,7 @@ engine knows this one object; `raftoral.runtime.handlers` gives each operation t
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import execution
@@ -54,6 +54,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.watchdog import Watchdog
     from raftoral.security.signing import Verifier
     from raftoral.transport.base import Transport
+
+_ONLY_SETTLED: Final = {execution.Settled}
 
 
 class Services:
@@ -116,9 +118,11 @@ class Services:
     def applied(self, group: GroupId, events: Sequence[execution.Event]) -> None:
         """Take what an execution group has just applied."""
         self.subscriptions.applied(group, events)
-        self._tending.applied(group, events)
         self.reporting.applied(group, events)
         kinds = {*map(type, events)}
+        if kinds == _ONLY_SETTLED:
+            return
+        self._tending.applied(group, events)
         if execution.OutboxGrew in kinds:
             self._outboxes.grew(group)
         if execution.ScheduleChanged in kinds:

@@ -87,7 +87,9 @@ class Port:
         """Return this node's applied state."""
         return self.state
 
-    def submit(self, command: bytes, tell: Callable[[Result | RaftoralError], None]) -> None:
+    def submit(
+        self, command: bytes, tell: Callable[[Result | RaftoralError], None], _quiet: bool = False
+    ) -> None:
         """Put a command into the log, or lose it or its answer."""
         self._cluster.submit(command, tell)
 
@@ -256,7 +258,9 @@ class Cluster:
             member.inbox.put_nowait(entry)
         return result
 
-    def submit(self, command: bytes, tell: Callable[[Result | RaftoralError], None]) -> None:
+    def submit(
+        self, command: bytes, tell: Callable[[Result | RaftoralError], None], _quiet: bool = False
+    ) -> None:
         """Commit a command in a task; tell its answer or the error."""
 
         async def work() -> None:

@@ -241,7 +241,8 @@ def _check_importable(name: str, function: Callable[..., Any]) -> None:
         )
 
 
-@dataclass(frozen=True, slots=True)
+# Not frozen, which would make each step pay three times as much for it.
+@dataclass(slots=True, unsafe_hash=True)
 class Invocation:
     """What a `Compute` asks the owner to run: a name, arguments, and the function if it is known.
 

@@ -24,6 +24,7 @@ from raftoral.codec import (
     is_tagged,
     may_be_sealed,
     pack,
+    pack_sealed,
     unpack_trusted,
 )
 from raftoral.errors import CodecFailed, UsageError
@@ -106,6 +107,14 @@ class Sealer:
 
     async def seal_event(self, data: bytes, searched: Collection[str]) -> bytes:
         """Return an event as it is stored; ``searched`` are the cells that its run is listed by."""
+        if (parts := history.split_result(data)) is not None:
+            # The most common event. Its call and its result are sealed as the bytes that they are.
+            step, call, value, attempts = parts
+            encode = self._codec.encode
+            call = pack_sealed(self._digest(call), await self._through(encode, call))
+            value = pack_sealed(self._digest(value), await self._through(encode, value))
+            if sealed := history.encode_result(step, call, value, attempts):
+                return sealed
         event = history.decode(data)
         match event:
             case history.CellSet(path) if path in searched and path in self.plain_cells:

@@ -27,10 +27,12 @@ if TYPE_CHECKING:
 CUT_OFF_S: Final = 300.0
 CONFIRM_EVERY_S: Final = 15.0
 CONFIRM_WITHIN_S: Final = 2.0
+VALID_FOR_S: Final = 0.05
+"""How long a check of a token is reused at most, since the group's clock may jump."""
 
 
 class Access:
-    """All methods belong to the node's loop; ``now`` is the clock of group 0."""
+    """All methods but `just_checked` belong to the node's loop; ``now`` is the clock of group 0."""
 
     def __init__(self, routing: Routing, now: Callable[[], Millis]) -> None:
         self._routing = routing
@@ -38,6 +40,8 @@ class Access:
         self._loop = asyncio.get_running_loop()
         self._confirmed_at = self._tried_at = -math.inf
         self._task: asyncio.Task[bool] | None = None
+        self._checked: dict[str, tuple[TokenView, int, float]] = {}
+        """The tokens that were just valid: with which index of group 0, and until when that can be relied on."""
         routing.serve("access.confirm", self._confirm)
 
     async def add(self, digest: str, name: str, scopes: list[str], lifetime_ms: int) -> TokenView:
@@ -89,7 +93,23 @@ class Access:
             raise Unauthenticated(
                 f"token {view.id} is {view.state}; `raftoral tokens create` makes a new one"
             )
+        now = self._loop.time()
+        left = min(
+            VALID_FOR_S,
+            (found.expires_at - self._now()) / 1_000,
+            self._confirmed_at + CUT_OFF_S - now,
+        )
+        self._checked[digest] = view, self._routing.applied(MANAGEMENT), now + left
         return view
+
+    def just_checked(self, digest: str) -> TokenView | None:
+        """Return what `check` has just returned, unless that may have changed. Called from any thread.
+
+        A request is checked up to three times, and each `check` is a trip to the node's loop.
+        """
+        view, index, until = self._checked.get(digest, (None, 0, 0.0))
+        is_current = index == self._routing.applied(MANAGEMENT) and self._loop.time() < until
+        return view if is_current else None
 
     async def check_certificate(self, serial: str) -> None:
         """Raise as `check` does, for a certificate that TLS has verified."""
@@ -129,6 +149,7 @@ class Access:
         """Confirm the copy from time to time, if anything is checked against it."""
         if self._loop.time() - self._tried_at >= CONFIRM_EVERY_S:
             self._tried_at = self._loop.time()
+            self._checked.clear()
             if self._confirmed_at > -math.inf or any(access.tokens(self._routing.topology)):
                 self._task = self._loop.create_task(self._confirm())
 

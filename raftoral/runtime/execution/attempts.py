@@ -27,7 +27,7 @@ from raftoral.registry.calls import refusal
 from raftoral.registry.interceptors import Attempting, attempting, intercepted
 from raftoral.replay.context import ActivityContext, attempt_context, for_next_attempt
 from raftoral.replay.failures import as_error, raised
-from raftoral.replay.packing import pack_result
+from raftoral.replay.packing import stored_result
 from raftoral.replay.text import visible
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import django_support
@@ -80,8 +80,8 @@ class Attempt:
     """One attempt under way; ``token`` is the name that its owner gave it."""
 
     __slots__ = (
-        "_attempts", "begun_at", "call", "context", "cut_short", "done", "effect", "gone", "job", "noted", "over", "refusal",
-        "settling", "stopping", "task", "thread", "timer", "token", "variables",
+        "_attempts", "begun_at", "call", "context", "cut_short", "done", "effect", "gone", "job", "noted", "over", "packed",
+        "refusal", "settling", "stopping", "task", "thread", "timer", "token", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -101,6 +101,8 @@ class Attempt:
         self.noted = context.pulse.told
         """What of its heartbeats the group knows, or is on its way there."""
         self.over = False
+        self.packed = b""
+        """The bytes of its result, once it has returned one in this process."""
         self.cut_short = False
         """Whether it ends behind a part, so that nothing but a result counts as its outcome."""
         self.settling: dict[str, Future[None]] = {}
@@ -210,15 +212,9 @@ class Attempts:
         """
         attempt = Attempt(self, effect, context, done, token, gone)
         workflow, generation = (started.name, started.generation) if started else ("", 0)
-        about = Attempting(
-            context.run_id,
-            workflow,
-            generation,
-            context.path,
-            effect.call.activity,
-            context.attempt,
-        )
-        attempt.variables.run(attempting.set, about)
+        activity = effect.call.activity
+        about = context.run_id, workflow, generation, context.path, activity, context.attempt
+        attempt.variables.run(attempting.set, tuple.__new__(Attempting, about))
         try:
             self._begin(attempt, parts)
         except Exception as error:
@@ -310,7 +306,7 @@ class Attempts:
                 attempt.variables = attempt.variables.copy()
                 self._to_application(attempt)
                 return
-            outcome = Outcome(True, pack_result(attempt.effect, result, attempt.context.rules))
+            outcome = _returned(attempt, result)
         except BaseException as error:
             outcome = _failed(attempt, error)
         self._back.send((attempt, outcome))
@@ -353,7 +349,7 @@ class Attempts:
         outcome: Outcome | None = None
         try:
             result = await attempt.call()
-            outcome = Outcome(True, pack_result(attempt.effect, result, attempt.context.rules))
+            outcome = _returned(attempt, result)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -377,16 +373,8 @@ class Attempts:
         now = self.loop.time()
         for attempt, outcome in ended:
             if not attempt.over:
-                stops = self._interrupts or attempt.cut_short
-                if stops and outcome is not None and not outcome.ok:
-                    outcome = None  # It failed because this node stops, as far as anybody knows.
-                if outcome is not None and not outcome.ok and is_due_to_exit(outcome.error):
-                    attempt.refusal, outcome = _exit_refusal(attempt, outcome), None
-                if outcome is not None and not outcome.ok and attempt.context.memory.unreadable:
-                    attempt.refusal, outcome = _unreadable_refusal(attempt), None
-                if outcome is not None and not outcome.ok and outcome.value != deciding.STOPPED:
-                    report(attempt, outcome)
-                    self.tally.failed(attempt.effect.call.activity, as_error(outcome.value).name)
+                if outcome is not None and not outcome.ok:
+                    outcome = self._counted(attempt, outcome)
                 self.tally.attempts[attempt.effect.call.activity].add(
                     now - (attempt.begun_at or now)
                 )
@@ -399,6 +387,21 @@ class Attempts:
                 by_owner.setdefault(attempt.done, []).append((attempt, outcome))
         for done, some in by_owner.items():
             done(some)
+
+    def _counted(self, attempt: Attempt, failed: Outcome) -> Outcome | None:
+        """Log and count a failure, and return it; None if it is not the activity's own."""
+        if self._interrupts or attempt.cut_short:
+            return None  # It probably failed because this node stops.
+        if is_due_to_exit(failed.error):
+            attempt.refusal = _exit_refusal(attempt, failed)
+            return None
+        if attempt.context.memory.unreadable:
+            attempt.refusal = _unreadable_refusal(attempt)
+            return None
+        if failed.value != deciding.STOPPED:
+            report(attempt, failed)
+            self.tally.failed(attempt.effect.call.activity, as_error(failed.value).name)
+        return failed
 
     def _over(self, attempt: Attempt) -> None:
         attempt.over = True
@@ -511,6 +514,14 @@ def _copied(
     if not kwargs and _UNCHANGEABLE.issuperset(map(type, args)):
         return args, {}
     return deepcopy((args, dict(kwargs)))
+
+
+def _returned(attempt: Attempt, result: object) -> Outcome:
+    call = attempt.effect.call
+    stored, attempt.packed = stored_result(
+        call.activity, call.function, result, attempt.context.rules
+    )
+    return Outcome(True, stored)
 
 
 def _failed(attempt: Attempt, error: BaseException) -> Outcome:

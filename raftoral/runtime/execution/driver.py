@@ -39,7 +39,7 @@ from raftoral.owner.core import (
 )
 from raftoral.replay.context import Pulse
 from raftoral.replay.failures import as_error, failure_of
-from raftoral.replay.history import Remembered, encode
+from raftoral.replay.history import ActivityEnded, Remembered, encode, is_kind
 from raftoral.replay.rules import CURRENT
 from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
@@ -389,7 +389,8 @@ class Driver:
             value = self._loader.checked_result(live.definition, activity, outcome.value)
         except RaftoralError as error:
             return AttemptEnded(path, error)
-        return AttemptEnded(path, value, typed=True)
+        packed = attempt.packed if value is outcome.value else b""
+        return AttemptEnded(path, value, typed=True, packed=packed)
 
     # -------------------------------------------------------------- proposing
     def _sealed(self, settlement: tuple[Live, Settle, int], sealed: Settle | RaftoralError) -> None:
@@ -422,7 +423,13 @@ class Driver:
 
     def _propose(self, batch: list[tuple[Live, Settle, int]], commands: list[bytes]) -> None:
         command = commands[0] if len(commands) == 1 else Many(commands).encode()
-        self._port.submit(command, partial(self._answered, batch))
+        # No caller on another node waits for the result of an activity, only for what follows from it.
+        quiet = True
+        for _, settle, _ in batch:
+            for data in settle.events:
+                quiet = quiet and is_kind(data, ActivityEnded)
+            quiet = quiet and not settle.caught_up
+        self._port.submit(command, partial(self._answered, batch), quiet)
 
     def _answered(
         self, batch: list[tuple[Live, Settle, int]], answer: Result | RaftoralError
@@ -431,9 +438,12 @@ class Driver:
         if isinstance(answer, RaftoralError):
             log.debug("settlements not taken: %s", answer)
             results = [["refused", answer.code, str(answer)]] * len(batch)
+        elif answer[0] == "refused":
+            results = [answer] * len(batch)
+        elif len(batch) == 1:
+            return
         else:
-            results = [answer] if len(batch) == 1 or answer[0] == "refused" else answer[1]
-            results = results * (len(batch) // len(results))
+            results = answer[1]
         for (live, settle, number), result in zip(batch, results, strict=True):
             if result[0] == "refused":
                 live.core.step(SettlementRefused(settle, number, result[1], result[2]))

@@ -368,7 +368,21 @@ class Executor:
         if core.replay is None and not (core.stuck or core.slow) and vault.has(()):
             self._build(live)
         if core.replay is None and live.definition is not None:
-            vault.has(runs.history(reader, live.id))  # Other code may be compared with it.
+            vault.has(runs.live_history(reader, live.id))  # Other code may be compared with it.
+        if vault.backlog and not self._feed_backlog(live, vault):
+            return False
+        sealed = []
+        for wait in () if core.replay is None else core.replay.waits.values():
+            if isinstance(wait, (SignalWait, UpdateWait)):
+                oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
+                mail = oldest(reader, live.id, wait.effect.name)
+                if mail and (payload := sealed_in(mail[1])):
+                    sealed.append(payload)
+        return vault.has(sealed)
+
+    def _feed_backlog(self, live: Live, vault: Vault) -> bool:
+        """Give an encrypted run what has happened to it; False if not all of that is open yet."""
+        core = live.core
         if not vault.has(
             data for each in vault.backlog if isinstance(each, Committed) for data in each.events
         ):
@@ -383,19 +397,12 @@ class Executor:
             else:
                 core.step(each)
         vault.fed(fed)
-        oldest = [
-            (runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update)(
-                reader, live.id, wait.effect.name
-            )
-            for wait in (() if core.replay is None else core.replay.waits.values())
-            if isinstance(wait, SignalWait | UpdateWait)
-        ]
-        return vault.has(filter(None, (sealed_in(mail[1]) for mail in oldest if mail)))
+        return True
 
     def _history(self, live: Live) -> list[bytes]:
         """Return the plain events of a run; `Unavailable` until those of an encrypted one are open."""
         reader, run, vault = self._port.reader, live.core.run, live.vault
-        events = runs.history(reader, live.id)
+        events = runs.live_history(reader, live.id)
         if not run.encrypted:
             return events
         if vault is None or not vault.has(events):
@@ -413,7 +420,7 @@ class Executor:
             if live.vault is not None:
                 reader, run = self._port.reader, core.run
                 more = (*runs.beside(reader, run), *again.events_of(reader, run))
-                if not live.vault.has((*runs.history(reader, live.id), *more)):
+                if not live.vault.has((*runs.live_history(reader, live.id), *more)):
                     return
             events = self._history(live)
             replay = Replay(live.id, begin, known=events)
@@ -549,8 +556,10 @@ class Executor:
                     pass  # Its group has stopped the node before this.
                 case _:
                     assert_never(event)
-        self._check_published()
-        self._work()
+        if not self._published:
+            self._check_published()
+        if self._agenda or len(self.live) > self.generators_max:
+            self._work()
 
     def _check_published(self) -> None:
         """Let all runs go on once the group knows of this start of the node.
@@ -603,10 +612,13 @@ class Executor:
             self.asleep[run.id] = _asleep(run.owner)  # It waits for something else now.
 
     def _feed(self, live: Live, committed: Committed) -> None:
-        if live.vault is not None and live.core.replay is not None:
-            live.vault.backlog.append(committed)
-        else:
-            self._follow(live, partial(live.core.step, committed))
+        vault = live.vault
+        if vault is not None and live.core.replay is not None:
+            if (plain := vault.just_sealed(committed.events)) is None:
+                vault.backlog.append(committed)
+                return
+            committed.events = plain
+        self._follow(live, partial(live.core.step, committed))
 
     def _regenerated(self, run: Run) -> None:
         """Replay a run again: what this node knows of it belongs to another history."""

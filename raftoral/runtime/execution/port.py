@@ -29,10 +29,13 @@ class Port(Protocol):
         """The group's applied state."""
         ...
 
-    def submit(self, command: bytes, tell: Callable[[Result | RaftoralError], None]) -> None:
+    def submit(
+        self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
+    ) -> None:
         """Put a command on its way into the group's log, once.
 
-        ``tell`` gets the machine's answer, or the error that says why there is none.
+        ``tell`` gets the machine's answer, or the error that says why there is none. If it is ``quiet``,
+        other members may apply it up to a heartbeat later.
         """
         ...
 

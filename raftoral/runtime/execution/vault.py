@@ -10,17 +10,16 @@ import asyncio
 import logging
 from collections import deque
 from copy import deepcopy
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import Sealed
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
+from raftoral.machines.commands import Settle
 from raftoral.replay.history import NOTES, chained, in_history, is_beside
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
-    from raftoral.machines.commands import Settle
     from raftoral.machines.runs import Run
     from raftoral.owner.core import Committed, Parked
     from raftoral.runtime.base.sealing import Sealer
@@ -84,6 +83,15 @@ class Vault:
         if lacking:
             self._opening = asyncio.get_running_loop().create_task(self._open(lacking))
         return not lacking
+
+    def just_sealed(self, stored: Sequence[bytes]) -> list[bytes] | None:
+        """Return the plain form of a single committed event that was sealed here, unless others wait before it."""
+        if self.backlog or len(stored) != 1 or is_beside(stored[0]):
+            return None
+        if (plain := self._proposed.pop(stored[0], None)) is None:
+            return None
+        self._plain[stored[0]] = plain
+        return [plain]
 
     async def _open(self, lacking: list[bytes | Sealed]) -> None:
         try:
@@ -165,4 +173,6 @@ class Vault:
         chain = self._tips.get(settle.chain, settle.chain)
         tip = chained(settle.chain, in_history(settle.events))
         self._tips = {tip: chained(chain, in_history(events))}
-        return replace(settle, chain=chain, events=events)
+        return Settle(
+            settle.run_id, settle.epoch, settle.base, chain, events, settle.caught_up, settle.rules
+        )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import re
-from copy import copy
 from dataclasses import dataclass, fields
 from functools import cached_property
 from types import NoneType, UnionType
@@ -58,8 +57,9 @@ class Field(NamedTuple):
         """Return the checked value. None stands for a default that is empty."""
         if value is REQUIRED and self.default is REQUIRED:
             raise InvalidInput(f"{label} is missing")
-        is_empty = self.default is False or self.default in (None, "", {})
-        if value is REQUIRED or (value is None and is_empty):
+        if value is REQUIRED or (
+            value is None and (self.default is False or self.default in (None, "", {}))
+        ):
             return self.default
         return checked(label, check, value)
 
@@ -105,6 +105,12 @@ class Spec:
                 hints |= inspect.get_annotations(each)
         segments = iter(re.findall(r"{(\w+)}", self.path))
         return tuple(self._field(name, hint, next(segments, "")) for name, hint in hints.items())
+
+    @cached_property
+    def ids(self) -> list[str]:
+        """The fields that are generated if the caller leaves them out."""
+        kinds = arguments.REQUEST, arguments.MAIL_ID
+        return [each.name for each in self.fields if each.kind in kinds]
 
     def _field(self, name: str, hint: Any, segment: str) -> Field:
         notes: list[Any] = []
@@ -160,8 +166,9 @@ class Call:
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         own = vars(self)
         for at, each in enumerate(self.spec.fields):
-            value = args[at] if at < len(args) else kwargs.pop(each.name, REQUIRED)
-            own[each.name] = each.take(each.name, each.kind.check, value)
+            value = args[at] if at < len(args) else kwargs.pop(each.name, each.default)
+            is_default = value is each.default is not REQUIRED
+            own[each.name] = value if is_default else each.take(each.name, each.kind.check, value)
         assert len(args) <= len(own), f"{type(self).__name__} has {len(own)} fields"
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
 
@@ -170,17 +177,13 @@ class Call:
 
     def replace(self, **changes: Any) -> Self:
         """Return a copy with other values, which are not checked."""
-        other = copy(self)
-        vars(other).update(changes)
+        other = object.__new__(type(self))
+        vars(other).update(vars(self), **changes)
         return other
 
     def with_ids(self, unique: Callable[[], str]) -> Self:
         """Return this with the ids that were left out, so that it takes effect once however often it is sent."""
-        missing = {
-            each.name: unique()
-            for each in self.spec.fields
-            if each.kind in (arguments.REQUEST, arguments.MAIL_ID) and not vars(self)[each.name]
-        }
+        missing = {name: unique() for name in self.spec.ids if not vars(self)[name]}
         return self.replace(**missing) if missing else self
 
     def to_request(self) -> Request:

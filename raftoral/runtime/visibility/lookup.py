@@ -121,7 +121,9 @@ class Lookup:
                 self._routing.check_here([group])
             # First, because it replays a run that this member does not follow yet.
             attempts = [] if local else self._attempts(group, run)
-            view = replace(self.view(group, run), unconfirmed=unconfirmed, attempts=attempts)
+            view = self.view(group, run)
+            if unconfirmed or attempts:
+                view = replace(view, unconfirmed=unconfirmed, attempts=attempts)
             if run.live or not local:
                 view = self.explained(view, run, whole=not local)
             return await self._routing.encryption.view(view) if run.encrypted else view
