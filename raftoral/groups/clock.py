@@ -86,6 +86,8 @@ class GroupClock:
     def observe(self, stamp: Millis) -> None:
         """Note that the machine has applied up to ``stamp``."""
         self.applied = stamp
+        if stamp <= self._known:
+            return
         now = self._monotonic()
         if stamp > self._known + (now - self._since) * 500:
             self._known, self._since = stamp, now

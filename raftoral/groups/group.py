@@ -96,7 +96,8 @@ class Group:
         self._term_noted = Term(0)
         self._reign = Term(0)
         self._reign_since = 0.0
-        self._reign_announced = False
+        self.reigns = False
+        """Whether it leads and has applied all that was committed before its reign."""
         self._bytes_since_compaction = 0
         self._outcomes: list[tuple[Waiting, Result | None]] = []
         self._events: list[Event] = []
@@ -276,8 +277,8 @@ class Group:
         store.stage()
         self.clock.observe(stamp)
         self._bytes_since_compaction += size
-        if term == self._reign:
-            self._reign_announced = self._reign_announced or self.raw.is_leader
+        if not self.reigns and term == self._reign:
+            self.reigns = self.raw.is_leader
 
     def _check_readable(self, index: Index, events: Sequence[Event]) -> None:
         """Stop before anything of an entry is stored that newer nodes have applied."""
@@ -312,17 +313,12 @@ class Group:
         """Start or stop stamping when leadership changed."""
         raw = self.raw
         if raw.is_leader and raw.term != self._reign:
-            self._reign, self._reign_announced = raw.term, False
+            self._reign, self.reigns = raw.term, False
             self._reign_since = self._monotonic()
             self.clock.lead()
         elif not raw.is_leader and self._reign:
-            self._reign, self._reign_announced = Term(0), False
+            self._reign, self.reigns = Term(0), False
             self.clock.follow()
-
-    @property
-    def reigns(self) -> bool:
-        """Whether it leads and has applied all that was committed before its reign."""
-        return self._reign_announced
 
     def may_hand_over(self, now: float, config: HostConfig) -> bool:
         """Whether it leads long enough, and no hand-over was tried lately, to give it up."""
@@ -365,7 +361,7 @@ class Group:
         """Whether this member has applied its whole log, and has nothing under way."""
         return (
             self.store.applied == self.store.last_index()
-            and (self._reign_announced or not self.raw.is_leader)
+            and (self.reigns or not self.raw.is_leader)
             and not (self.queue or self.waiters or self.askers or self.reads.is_waiting)
         )
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import (
@@ -51,6 +52,7 @@ from raftoral.transport.frame import Frame, Kind, fields_of, frame_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from contextlib import AbstractContextManager
 
     from raftoral.groups.clock import Clock
     from raftoral.groups.proposals import Waiting
@@ -73,6 +75,8 @@ LEADERLESS_MAX: Final = 5
 
 PATIENCE_ELECTIONS: Final = 4
 """How many election timeouts a majority may be silent until requests that need it fail."""
+
+_NORMAL: Final = EntryKind.NORMAL
 
 log = logging.getLogger(__name__)
 
@@ -114,6 +118,8 @@ class Host:
         self.groups: dict[GroupId, Group] = {}
         self.on_applied: Callable[[GroupId, Index, list[Event]], None] = _ignore
         """After each drain that applied: up to which index, and all that happened, in order."""
+        self.around_reports: AbstractContextManager[None] = nullcontext()
+        """Is entered while the groups of one round are reported, by this callback and the next two."""
         self.on_leadership: Callable[[GroupId, bool], None] = _ignore
         """True once this node leads and has applied all that was committed before; then False."""
         self.on_snapshot: Callable[[GroupId, Index], None] = _ignore
@@ -522,14 +528,15 @@ class Host:
         self._send()
         for group, ready in work:
             group.advance(ready)
-        for group, ready in work:
-            if (
-                ready.committed
-                or ready.read_states
-                or ready.snapshot
-                or group.reigns != (group.gid in self.reigning)
-            ):
-                self._report(group, ready)
+        with self.around_reports:
+            for group, ready in work:
+                if (
+                    ready.committed
+                    or ready.read_states
+                    or ready.snapshot
+                    or group.reigns != (group.gid in self.reigning)
+                ):
+                    self._report(group, ready)
         if self._answers.due:
             for origin, frame in self._answers.frames():
                 self._transport.send(origin, frame)
@@ -662,7 +669,7 @@ class Host:
             tell(_too_large(command))
         else:
             deadline = self._clock.monotonic() + timeout
-            self._queue(gid, Proposal(EntryKind.NORMAL, command, deadline, tell, quiet))
+            self._queue(gid, Proposal(_NORMAL, command, deadline, tell, quiet))
 
     def _queue(self, gid: GroupId, proposal: Proposal) -> None:
         if self.refusal is not None and proposal.kind is EntryKind.NORMAL:

@@ -254,20 +254,21 @@ class Core:
     # -------------------------------------------------------------- messages
     def step(self, message: Message) -> None:
         """Take one message: first its term, then what it says."""
-        if message.term > self.term and self._must_ignore(message):
+        term = message.term
+        if term > self.term and self._must_ignore(message):
             return
         if self.trace is not None:
             self.trace.received(self, message)
-        if message.term > self.term:
+        if term > self.term:
             self._follow_term(message)
-        elif 0 < message.term < self.term:
+        elif 0 < term < self.term:
             self._answer_old_term(message)
             return
         if message.type in _VOTE_REQUESTS:
             elections.on_vote_request(self, message)
-        elif self.role is Role.LEADER:
+        elif self.role is _LEADER:
             replication.step_leader(self, message)
-        elif self.role is Role.FOLLOWER:
+        elif self.role is _FOLLOWER:
             following.step_follower(self, message)
         elif message.type in _FROM_LEADER:
             # Someone else was elected in this term.
@@ -320,7 +321,7 @@ class Core:
 
     def _admit(self, size: int) -> None:
         """Refuse a proposal of this size unless it may enter the log now."""
-        if self.role is not Role.LEADER:
+        if self.role is not _LEADER:
             raise NotLeader(self.leader or None)
         if self.leaving or self.id not in self.progress:
             raise ProposalDropped("this node was removed from the group; propose to its new leader")
@@ -451,6 +452,9 @@ class Core:
                 self.pending_conf_index = self.propose(EntryKind.CONF, ConfChange().encode())
 
 
+# Python 3.11 looks a member of an enum up several times slower than a global.
+_LEADER: Final = Role.LEADER
+_FOLLOWER: Final = Role.FOLLOWER
 _AFTER_SYNC: Final = frozenset(
     {
         MessageType.APPEND_RESPONSE,

@@ -9,10 +9,11 @@ Source: Raft paper, sections 5.3, 5.4 and 6; thesis section 4.3.
 from __future__ import annotations
 
 from enum import Enum
+from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import Index
-from raftoral.raft.messages import NUMBER_MAX
+from raftoral.raft.messages import NO_INDEX, NUMBER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -39,8 +40,7 @@ def commit_index(match: Mapping[NodeId, Index], voters: Collection[NodeId]) -> I
     """
     if not voters:
         return INDEX_MAX
-    nothing = Index(0)
-    stored = sorted([match.get(voter, nothing) for voter in voters])
+    stored = sorted(map(match.get, voters, repeat(NO_INDEX)))
     return stored[(len(stored) - 1) // 2]
 
 

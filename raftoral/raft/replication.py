@@ -9,7 +9,7 @@ Source: Raft paper, sections 5.3, 5.4.2 and 7; thesis sections 3.10, 6.4 and 10.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import NOBODY, Index, NodeId
 from raftoral.raft.log import SnapshotNotReadyError
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from raftoral.raft.core import Core
     from raftoral.raft.messages import Entry, Message
+
+_APPEND_RESPONSE: Final = MessageType.APPEND_RESPONSE
 
 
 # ------------------------------------------------------------------ sending
@@ -72,7 +74,7 @@ def flush(core: Core) -> None:
     core.appends_due = core.news_due = False
     last, commit = core.log.last, core.log.committed
     if last > core.log.handed:
-        core.send(MessageType.APPEND_RESPONSE, core.id, index=last)
+        core.send(_APPEND_RESPONSE, core.id, index=last)
     for node, progress in core.progress.items():
         if node == core.id:
             continue
@@ -147,19 +149,19 @@ def broadcast_heartbeat(core: Core) -> None:
 # ------------------------------------------------------------------ answers
 def step_leader(core: Core, message: Message) -> None:
     """Take a message as leader, of the own term (or a request without one)."""
-    if message.type is MessageType.READ_INDEX:
-        serve_read(core, ReadRequest(message.from_, message.context))
-        return
     progress = core.progress.get(message.from_)
-    if progress is None:
+    if message.type is _APPEND_RESPONSE and progress is not None:
+        progress.active = True
+        if message.reject:
+            on_append_rejected(core, progress, message)
+        else:
+            on_append_accepted(core, progress, message)
         return
     match message.type:
-        case MessageType.APPEND_RESPONSE:
-            progress.active = True
-            if message.reject:
-                on_append_rejected(core, progress, message)
-            else:
-                on_append_accepted(core, progress, message)
+        case MessageType.READ_INDEX:
+            serve_read(core, ReadRequest(message.from_, message.context))
+        case _ if progress is None:
+            pass
         case MessageType.HEARTBEAT_RESPONSE:
             on_heartbeat_response(core, progress, message)
         case MessageType.TRANSFER_LEADER:

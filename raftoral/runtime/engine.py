@@ -297,6 +297,7 @@ class Engine:
             ),
         )
         self.host.on_applied = self._applied
+        self.host.around_reports = self._attempts.together
         self.host.on_snapshot = self._replaced
         self.host.on_failure = self._fail
         self.host.add_group(MANAGEMENT, Management())

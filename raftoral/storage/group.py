@@ -221,7 +221,7 @@ class GroupStore:
         ago, whose majority and that of now may share nobody. So the commit index is stored in one
         batch with such an entry; the leader made it only when the one before was committed.
         """
-        vouched = hard[:2] != self._hard[:2]
+        vouched = hard.term != self._hard.term or hard.vote != self._hard.vote
         self._hard = hard
         if vouched:
             self._set(records.HARD, list(hard))

@@ -180,7 +180,8 @@ class StoredLog:
         self._stored = self.last
         self._unwritten = Index(self.last + 1)
         # The term of the last entry is asked for with each new one.
-        self._forget(max(len(self._recent) - 1, 0))
+        if len(self._recent) > 1:
+            self._recent, self._recent_first = self._recent[-1:], self.last
 
 
 def _cut(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:

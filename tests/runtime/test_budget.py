@@ -41,7 +41,7 @@ from raftoral.transport.memory import MemoryNetwork, MemoryTransport
 from tests import virtual
 from tests.sim.stack.process import Unwatched
 
-RUNS, STEPS = 100, 10
+RUNS, STEPS, TICK_S = 100, 10, 0.05
 BUDGET = {"calls": 430, "decodes": 7.5, "keys written": 5, "scans": 0.7, "syncs": 0.02}
 """For each step of 100 runs in flight, with its share of starting and awaiting its run."""
 
@@ -192,8 +192,10 @@ def test_a_step_stays_within_its_budget():
     async def main():
         async with node() as caller:
             await caller.many(chain, RUNS, 45)
+            await asyncio.sleep(TICK_S)
             with counting() as counts:
                 await caller.many(chain, RUNS, 45)
+                await asyncio.sleep(TICK_S)  # What the machines wrote goes to the disk now.
         costs = {what: counts[what] / (RUNS * STEPS) for what in BUDGET}
         print(costs)
         assert all(costs.values()), f"something is not counted any more: {costs}"

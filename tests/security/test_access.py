@@ -11,6 +11,7 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import grpc
 import httpx
@@ -204,6 +205,15 @@ def test_a_certificate_has_its_scopes_until_it_is_revoked(site: Secured) -> None
         )
         with pytest.raises(Unauthenticated, match="revoked"):
             client.nodes()
+
+
+def test_a_token_that_was_just_used_is_refused_once_it_is_revoked(site: Secured) -> None:
+    """A node reuses its last check only while group 0 is unchanged."""
+    token = site.node.create_token("all")
+    with site.http(token) as http, patch("raftoral.runtime.cluster.access.VALID_FOR_S", 60):
+        assert http.get("/v1/runs").status_code == 200
+        site.node.revoke_token(token)
+        assert http.get("/v1/runs").status_code == 401
 
 
 def test_a_request_that_is_open_ends_with_its_token(site: Secured) -> None:

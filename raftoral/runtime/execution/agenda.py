@@ -34,9 +34,11 @@ class Agenda:
         """Note runs that came many at once."""
         self._backlog.update(dict.fromkeys(run_ids))
 
-    def next(self) -> RunId:
-        """Take out the run to look at next; there has to be one."""
+    def next(self) -> RunId | None:
+        """Take out the run to look at next; None if there is none."""
         first, second = self._events, self._backlog
+        if not (first or second):
+            return None
         if self._backlog_is_next:
             first, second = second, first
         self._backlog_is_next = not self._backlog_is_next

@@ -34,6 +34,7 @@ from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.crossing import Crossing
 from raftoral.runtime.execution.tally import Tally
 from raftoral.runtime.execution.threads import Threads, is_due_to_exit
+from raftoral.runtime.execution.together import Together
 from raftoral.runtime.execution.workers import Job, Workers, request_of
 
 if TYPE_CHECKING:
@@ -183,6 +184,7 @@ class Attempts:
         self._workers = Workers(processes)
         self._interrupts = False
         self.tally = Tally()
+        self.together = Together()
 
     def clock(self) -> float:
         """Return the monotonic seconds that limits are counted in."""
@@ -385,8 +387,9 @@ class Attempts:
                     whole = for_next_attempt(failure, context.pulse.told, context)
                     outcome = outcome._replace(value=whole)
                 by_owner.setdefault(attempt.done, []).append((attempt, outcome))
-        for done, some in by_owner.items():
-            done(some)
+        with self.together:
+            for done, some in by_owner.items():
+                done(some)
 
     def _counted(self, attempt: Attempt, failed: Outcome) -> Outcome | None:
         """Log and count a failure, and return it; None if it is not the activity's own."""

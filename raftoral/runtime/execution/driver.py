@@ -134,8 +134,8 @@ class Driver:
         self._watchdog = watchdog
         self._alarms = alarms
         self._attempted = attempted
-        self._settlements: list[tuple[tuple[Live, Settle, int], Settle]] = []
-        """Each with what is proposed for it, which differs for an encrypted run."""
+        self.settlements: list[tuple[tuple[Live, Settle, int], Settle]] = []
+        """Those that wait for `flush`, each with what is proposed for it, which differs for an encrypted run."""
         self._unaware: dict[RunId, None] = {}
         self.passed_on: set[RunId] = set()
         """The runs that came here because others refused them, and of which no step has ended since."""
@@ -172,9 +172,9 @@ class Driver:
             settlement = (live, settle, ready.round)
             if live.vault is None:
                 assert not live.core.run.encrypted, "without the codec a run has no replay"
-                self._settlements.append((settlement, settle))
+                self.settlements.append((settlement, settle))
             elif (sealed := live.vault.sealed_at_once(settle)) is not None:
-                self._settlements.append((settlement, sealed))
+                self.settlements.append((settlement, sealed))
             else:
                 live.vault.seal(settle, partial(self._sealed, settlement))
         for command in ready.aside:
@@ -398,15 +398,15 @@ class Driver:
         if isinstance(sealed, RaftoralError):
             self._answered([settlement], sealed)
             return
-        if not self._settlements:
+        if not self.settlements:
             asyncio.get_running_loop().call_soon(lambda: None if self.closed else self.flush())
-        self._settlements.append((settlement, sealed))
+        self.settlements.append((settlement, sealed))
 
     def flush(self) -> None:
         """Propose the settlements of all runs acted for, in as few entries as fit."""
-        if not self._settlements:
+        if not self.settlements:
             return
-        settlements, self._settlements = self._settlements, []
+        settlements, self.settlements = self.settlements, []
         batch: list[tuple[Live, Settle, int]] = []
         commands: list[bytes] = []
         size = 0

@@ -147,6 +147,7 @@ class Executor:
         self._loader = loader
         self._refusal = loader.refusal
         self._tally = attempts.tally
+        self._together = attempts.together
         self._watchdog = watchdog
         self.generators_max = generators_max
         self._loop = asyncio.get_running_loop()
@@ -559,7 +560,7 @@ class Executor:
         if not self._published:
             self._check_published()
         if self._agenda or len(self.live) > self.generators_max:
-            self._work()
+            self._together.do(self._work)
 
     def _check_published(self) -> None:
         """Let all runs go on once the group knows of this start of the node.
@@ -692,8 +693,7 @@ class Executor:
             return
         clock, agenda = self._loop.time, self._agenda
         until = clock() + SLICE_S
-        while agenda:
-            run_id = agenda.next()
+        while (run_id := agenda.next()) is not None:
             try:
                 self._look_at(run_id)
             except Exception as error:
@@ -703,7 +703,8 @@ class Executor:
             if clock() > until and agenda:
                 self._work_soon()
                 break
-        self._driver.flush()
+        if self._driver.settlements:
+            self._together.do(self._driver.flush)
         if len(self.live) > self.generators_max:
             self._put_to_sleep()
 
@@ -795,7 +796,7 @@ class Executor:
         """Go on with runs after attempts of them have ended."""
         for run_id in run_ids:
             self._agenda.add(run_id)
-        self._work()
+        self._together.do(self._work)
 
     # -------------------------------------------------------------- time
     def _ring(self) -> None:
