@@ -433,7 +433,8 @@ class RawNode:
         ready = tuple.__new__(Ready, fields)
         log.hand_out(committed)
         core.messages, core.messages_after_sync, core.read_states = [], [], []
-        self._loopback, core.loopback = core.loopback, []
+        if core.loopback or self._loopback:
+            self._loopback, core.loopback = core.loopback, []
         self._hard_state, self._soft_state = hard_state or self._hard_state, soft_state
         if not core.config.pipelined:
             self._taken = ready
@@ -447,7 +448,7 @@ class RawNode:
         assert ready is not None, "advance follows ready"
         for message in self._loopback:
             self._core.step(message)
-        self._loopback = []
+        self._loopback.clear()
         if ready.log_end or ready.snapshot:
             self.stored(ready)
         if ready.committed:

@@ -34,7 +34,8 @@ class GroupPort:
         self._host = engine.host
         self._group = group
         self._timeout_s = engine.config.request_timeout_s
-        self._clock = asyncio.get_running_loop().time
+        self.clock = asyncio.get_running_loop().time
+        self.commits = engine.tally.commits
 
     @property
     def reader(self) -> Reader:
@@ -48,13 +49,7 @@ class GroupPort:
         if self._is_full():
             tell(ProposalDropped("the disks of the group are full; this is tried again"))
             return
-        began = self._clock()
-
-        def timed(answer: Result | RaftoralError) -> None:
-            self._engine.tally.commits.add(self._clock() - began)
-            tell(answer)
-
-        self._host.submit(self._group, command, self._timeout_s, timed, quiet)
+        self._host.submit(self._group, command, self._timeout_s, _Timed(self, tell), quiet)
 
     def now(self) -> Millis:
         """Return the group's clock."""
@@ -117,3 +112,16 @@ class GroupPort:
     def sealer(self) -> Sealer:
         """Return the codec of the cluster."""
         return self._engine.services.routing.encryption.sealer()
+
+
+class _Timed:
+    """Counts how long a commit took. A closure would be five objects for the collector, for each entry."""
+
+    __slots__ = ("_began", "_port", "_tell")
+
+    def __init__(self, port: GroupPort, tell: Callable[[Result | RaftoralError], None]) -> None:
+        self._port, self._tell, self._began = port, tell, port.clock()
+
+    def __call__(self, answer: Result | RaftoralError) -> None:
+        self._port.commits.add(self._port.clock() - self._began)
+        self._tell(answer)

@@ -42,7 +42,7 @@ from tests import virtual
 from tests.sim.stack.process import Unwatched
 
 RUNS, STEPS, TICK_S = 100, 10, 0.05
-BUDGET = {"calls": 430, "decodes": 7.5, "keys written": 5, "scans": 0.7, "syncs": 0.02}
+BUDGET = {"calls": 310, "decodes": 5, "keys written": 3, "scans": 0.4, "syncs": 0.02}
 """For each step of 100 runs in flight, with its share of starting and awaiting its run."""
 
 IDLE_CALLS_MAX = 80
