@@ -56,13 +56,16 @@ class Sleep:
     # -------------------------------------------------------------- frames
     def frames(self) -> Iterable[tuple[NodeId, Frame]]:
         """Return the IDLE frames of this beat."""
-        if self._frames is None:
-            self._frames = {
-                peer: Frame(Kind.IDLE, MANAGEMENT, [[gid, *at] for gid, at in listed.items()])
-                for peer, listed in self._sent.items()
-                if listed
-            }
-        return self._frames.items()
+        if self._frames is not None:
+            return self._frames.items()
+        frames = {
+            peer: Frame(Kind.IDLE, MANAGEMENT, [[gid, *at] for gid, at in listed.items()])
+            for peer, listed in self._sent.items()
+        }
+        # An empty list is sent once, so that the followers wake without a timeout.
+        self._sent = {peer: listed for peer, listed in self._sent.items() if listed}
+        self._frames = {peer: frames[peer] for peer in self._sent}
+        return frames.items()
 
     def heartbeats(
         self, sender: NodeId, frame: Frame, tick: int, awake: Collection[GroupId]

@@ -127,7 +127,7 @@ async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> N
     async with cluster(registry(steps)) as made:
         member = made.members[0]
         late: list[Callable[[RaftoralError], None]] = []
-        with patch.object(member.port, "submit", lambda _command, tell: late.append(tell)):
+        with patch.object(member.port, "submit", lambda _command, tell, *_: late.append(tell)):
             made.start("s", steps, number=1)
             await made.until(lambda: bool(late))
         member.executor.close()
