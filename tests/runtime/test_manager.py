@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import pack
+from raftoral.errors import ProposalDropped
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import retention, runs
@@ -51,6 +52,7 @@ class FakeHost:
         raw = SimpleNamespace(is_leader=True, conf=conf, status=lambda: SimpleNamespace(conf=conf))
         self.groups = {GROUP: SimpleNamespace(state=self.state, raw=raw)}
         self.silent: set[NodeId] = set()
+        self.drops = False
         self.now = 1_000_000
         self.proposed: list[Command] = []
         self._index = 0
@@ -75,6 +77,14 @@ class FakeHost:
             Index(self._index), self.stamp_now(GROUP), command, self.state
         )
         return result
+
+    def submit(self, group, command, timeout, tell):
+        """Apply a command, unless the leadership is being handed over."""
+        if self.drops:
+            tell(ProposalDropped("leadership is being handed over"))
+            return
+        task = asyncio.ensure_future(self.propose(group, command, timeout))
+        task.add_done_callback(lambda done: tell(done.result()))
 
 
 async def settled(host: FakeHost, **options: Any) -> Manager:
@@ -124,6 +134,23 @@ def test_all_runs_of_a_silent_member_are_taken_over_in_parts() -> None:
         await turn(manager)
         sent = [each for each in host.proposed if isinstance(each, TakeOver)]
         assert sent == [TakeOver(NodeId(3), NODES[:2], TAKE_OVER_LIMIT)] * 2
+
+    virtual.run(story())
+
+
+def test_a_takeover_that_was_dropped_is_not_repeated_once_the_member_is_back() -> None:
+    """It would interrupt the attempts that the restarted node has begun."""
+
+    async def story() -> None:
+        host = FakeHost()
+        manager = await settled(host)
+        await start(host, 30)
+        host.silent, host.drops = {NodeId(3)}, True
+        await turn(manager)
+        host.silent, host.drops = set(), False
+        await turn(manager)
+        assert runs.members_up(host.state) == NODES
+        assert any(runs.owned_ids(host.state, NodeId(3)))
 
     virtual.run(story())
 

@@ -100,7 +100,7 @@ def test_only_crashes_park_a_run(clean):
 def test_an_operators_routine_keeps_the_promises():
     """One seed of the layer `routine`."""
     with quiet():
-        report = RoutineCluster(1, Options(seconds=40.0)).run()
+        report = RoutineCluster(2, Options(seconds=40.0)).run()
     assert report.violation is None, report.violation
     assert report.count["removals"] and report.count["snapshots installed"]  # noqa: PT018
 

@@ -11,12 +11,14 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError, Unavailable
+from raftoral.groups.proposals import telling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId
+    from raftoral.machines.base import Result
     from raftoral.raft.messages import ConfChange
 
 log = logging.getLogger("raftoral.manager")
@@ -34,6 +36,16 @@ class Steps:
     def propose(self, group: GroupId, what: str, command: bytes) -> None:
         """Put a command through a group's log."""
         self.once(group, what, lambda: self._host.propose(group, command, timeout=2.0))
+
+    def propose_now(self, group: GroupId, what: str, command: bytes) -> None:
+        """Like `propose`, but without retries: for a command whose reason may be gone a moment later."""
+
+        async def submit() -> None:
+            outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+            self._host.submit(group, command, 2.0, telling(outcome))
+            await outcome
+
+        self.once(group, what, submit)
 
     def change(self, group: GroupId, change: ConfChange) -> None:
         """Change a group's members; one change at a time."""

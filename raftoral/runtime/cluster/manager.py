@@ -314,7 +314,8 @@ class Manager:
                     # Without heirs its runs would be parked, also if a `Publish` is committed just before.
                     limit = TAKE_OVER_LIMIT if heirs else 0
                     command = TakeOver(node, heirs, limit, self._may_plan and not lost)
-                    self._steps.propose(group, f"lost-{node}", command.encode())
+                    # A retry could land behind the node's restart, and take the runs that it has resumed.
+                    self._steps.propose_now(group, f"lost-{node}", command.encode())
 
     def _forget(self, group: GroupId) -> None:
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT
