@@ -274,7 +274,7 @@ class Manager:
         if former != self.incarnation and any(runs.owned_ids(reader, self._node)):
             planned = self._may_plan and former == self.stopped
             command = TakeOver(self._node, heirs, TAKE_OVER_LIMIT, planned)
-            self._steps.propose(group, "inherited", command.encode())
+            self._steps.propose_now(group, "inherited", command.encode())
 
     def _take_over(
         self,
