@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed
@@ -158,14 +159,14 @@ class StackProcess(Process):
         host.on_snapshot = installed
         assert self.engine is not None
         steps = self.engine._manager._steps  # type: ignore[union-attr]
-        propose = steps.propose
 
-        def checked(gid: GroupId, what: str, command: bytes) -> None:
+        def checked(propose, gid: GroupId, what: str, command: bytes) -> None:
             if isinstance(taken := decode(command), TakeOver) and taken.limit:
                 self._check_takeover(host, gid, taken)
             propose(gid, what, command)
 
-        steps.propose = checked  # type: ignore[method-assign, assignment]
+        steps.propose = partial(checked, steps.propose)
+        steps.propose_now = partial(checked, steps.propose_now)
         cluster.network.join(self.transport)
 
     def _check_takeover(self, host: Host, gid: GroupId, command: TakeOver) -> None:
