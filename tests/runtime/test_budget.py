@@ -7,7 +7,9 @@ a budget, make it cheaper, or raise the budget in the same commit and say why. `
 import asyncio
 import gc
 import itertools
+import json
 import random
+import subprocess
 import sys
 from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
@@ -223,24 +225,40 @@ def test_idle_groups_cost_next_to_nothing():
     virtual.run(main())
 
 
-@pytest.mark.parametrize(("code", "expected"), [(chain, 45), (mixed, 57)])
-def test_runs_leave_nothing_for_the_cycle_collector(code, expected, caplog):
-    """Each collection stops the whole application."""
-    caplog.set_level("CRITICAL", "raftoral")  # A captured record would keep its traceback alive.
-
-    async def main():
-        async with node() as caller:
+async def print_garbage():
+    """Print how many objects of each type only the cycle collector frees after runs of each workflow."""
+    found = {}
+    async with node() as caller:
+        for code, expected in ((chain, 45), (mixed, 57)):
             await caller.many(code, 2, expected)
             gc.collect()
             gc.set_debug(gc.DEBUG_SAVEALL)
-            try:
-                await caller.many(code, 10, expected)
-                await asyncio.sleep(0.1)
-                gc.collect()
-                garbage = Counter(type(each).__name__ for each in gc.garbage)
-            finally:
-                gc.set_debug(0)
-                gc.garbage.clear()
-        assert garbage.total() < 10, garbage
+            await caller.many(code, 10, expected)
+            await asyncio.sleep(0.1)
+            gc.collect()
+            found[code.name] = Counter(type(each).__name__ for each in gc.garbage)
+            gc.set_debug(0)
+            gc.garbage.clear()
+    print(json.dumps(found))
 
-    virtual.run(main())
+
+def test_runs_leave_nothing_for_the_cycle_collector():
+    """Each collection stops the whole application.
+
+    It runs in a process of its own: the collector also finds what other tests and their threads release.
+    """
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.runtime.test_budget"],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    found = json.loads(done.stdout)
+    assert [*found] == ["chain", "mixed"]
+    assert all(sum(garbage.values()) < 10 for garbage in found.values()), found
+
+
+if __name__ == "__main__":
+    virtual.run(print_garbage())
