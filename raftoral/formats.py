@@ -65,6 +65,7 @@ NEEDS: Final = {
     "keys": 3,
     "event:retry.kept": 3,
     "takeover.planned": 3,
+    "takeover.incarnation": 3,
     "handover.planned": 3,
     "publish.stopped": 3,
     "remove.grace": 3,

@@ -544,7 +544,7 @@ class TakeOver(Command):
 
     It gets no new ones. The result says how many went; if that is the limit, more may be left.
     ``planned`` says that the node stops or leaves on purpose. That holds for every run that it loses until
-    it publishes again.
+    it publishes again. Fenced by ``incarnation``, if it is given: a node that has restarted since keeps its runs.
     """
 
     tag = "takeover"
@@ -552,6 +552,7 @@ class TakeOver(Command):
     members: list[NodeId]
     limit: int
     planned: bool = False
+    incarnation: str = ""
 
 
 @command

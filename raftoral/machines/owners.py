@@ -100,7 +100,10 @@ def take_over(step: Step, command: commands.TakeOver) -> Result:
         raise UsageError("node 0 is nobody")
     known = runs.members(step.txn)
     if command.lost in known:
-        known[command.lost] = (known[command.lost][0], False)
+        incarnation = known[command.lost][0]
+        if command.incarnation and command.incarnation != incarnation:
+            return ["refused", "stale", "that member has restarted"]
+        known[command.lost] = (incarnation, False)
         _store_members(step.txn, known)
         if command.planned:
             step.txn.put(layout.stopping_key(command.lost), b"")

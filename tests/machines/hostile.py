@@ -58,7 +58,9 @@ def plausible(chance: Random, reader: Reader) -> bytes:
             return commands.Publish(chance.choice(NODES), boot).encode()
         case 12:
             heirs = chance.sample(NODES, chance.randrange(3))
-            return commands.TakeOver(chance.choice(NODES), heirs, chance.randrange(4)).encode()
+            lost, limit = chance.choice(NODES), chance.randrange(4)
+            boot = ("", "", "boot-0", "boot-1")[(limit + len(heirs)) % 4]
+            return commands.TakeOver(lost, heirs, limit, incarnation=boot).encode()
         case 13:
             to = chance.choice(NODES) if chance.random() < 0.5 else NodeId(0)
             if chance.random() < 0.3:

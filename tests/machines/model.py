@@ -1030,6 +1030,8 @@ class Model:
         if not lost:
             raise No("usage")
         if lost in self.up:
+            if command.incarnation not in ("", self.up[lost][0]):
+                raise No("stale")
             self.up[lost] = (self.up[lost][0], False)
         able = [node for node in command.members if self.up.get(node, ("", False))[1]]
         owned = sorted(i for i, run in self.runs.items() if run.ended is None and run.owner == lost)

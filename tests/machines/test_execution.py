@@ -517,6 +517,23 @@ def test_take_over_moves_so_many_at_once_and_is_repeated() -> None:
     assert not list(runs.owned_ids(group.state, NodeId(2)))
 
 
+def test_a_takeover_is_fenced_by_the_incarnation() -> None:
+    """A member that has published a new incarnation meanwhile stays up and keeps its runs."""
+    group, node, heirs = Group(), NodeId(2), [NodeId(1), NodeId(3)]
+    for number in range(12):
+        group.start(f"r{number}")
+    before = runs.members(group.state)[node][0]
+    owned = list(runs.owned_ids(group.state, node))
+    assert owned
+    group.apply(commands.Publish(node, "next"))
+    late = commands.TakeOver(node, heirs, 100, incarnation=before)
+    assert group.apply(late)[:2] == ["refused", "stale"]
+    assert node in runs.members_up(group.state)
+    assert list(runs.owned_ids(group.state, node)) == owned
+    current = commands.TakeOver(node, heirs, 100, incarnation="next")
+    assert group.apply(current) == ["ok", len(owned)]
+
+
 def test_only_members_that_are_up_inherit() -> None:
     """A list of members that is old gives no run to one that is down, or was never there."""
     group = Group()

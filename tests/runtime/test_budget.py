@@ -15,8 +15,6 @@ from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
-import pytest
-
 import raftoral
 from raftoral import (
     CallWorkflow,

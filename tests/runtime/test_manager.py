@@ -7,6 +7,8 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+import pytest
+
 from raftoral.codec import pack
 from raftoral.errors import ProposalDropped
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId, Version
@@ -35,8 +37,6 @@ from raftoral.values import millis_of
 from tests import virtual
 
 if TYPE_CHECKING:
-    import pytest
-
     from raftoral.machines.base import Result
 
 GROUP = GroupId(1)
@@ -151,6 +151,32 @@ def test_a_takeover_that_was_dropped_is_not_repeated_once_the_member_is_back() -
         await turn(manager)
         assert runs.members_up(host.state) == NODES
         assert any(runs.owned_ids(host.state, NodeId(3)))
+
+    virtual.run(story())
+
+
+@pytest.mark.parametrize("why", ["silent", "leaves", "stops", "inherited"])
+def test_a_takeover_that_lands_behind_a_restart_changes_nothing(why) -> None:
+    """The new incarnation has resumed its runs by then."""
+    node = NodeId(3 if why in ("silent", "leaves") else 1)
+
+    async def story() -> None:
+        host = FakeHost()
+        manager = await settled(host)
+        await start(host, 30)
+        owned = list(runs.owned_ids(host.state, node))
+        manager._may_plan, manager.stops = True, why == "stops"
+        host.silent = {node} if why == "silent" else set()
+        if why == "inherited":
+            manager.incarnation = "next"
+            manager._give_up_inherited(GROUP, runs.members(host.state))
+        else:
+            manager._serve(GROUP, None, {*NODES}, [node] if why == "leaves" else [])
+        await host.propose(GROUP, Publish(node, "next").encode(), 1)
+        await asyncio.gather(*manager._steps._busy.values())
+        assert host.proposed[-1].lost == node
+        assert runs.members_up(host.state) == NODES
+        assert list(runs.owned_ids(host.state, node)) == owned
 
     virtual.run(story())
 

@@ -99,7 +99,7 @@ class Manager:
         """The nodes that leave the cluster and whose grace is over."""
         self._to_republish: set[GroupId] = set()
         self._may_plan = False
-        """Whether every node can read that a loss is planned."""
+        """Whether every node can read that a loss is planned, and which incarnation it concerns."""
         self._closed_since: dict[GroupId, float] = {}
         self.stops = False
         """Whether this node is about to stop, so that its groups are to give it no runs."""
@@ -263,8 +263,8 @@ class Manager:
             self._may_plan and self._node in known and not owners.is_stopping(reader, self._node)
         )
         if {*up} - {self._node} and (self._node in up or untold):
-            command = TakeOver(self._node, [], 0, self._may_plan)
-            self._steps.propose(group, "stops", command.encode())
+            command = self._takeover(known, self._node, [], 0, planned=True)
+            self._steps.propose(group, "stops", command)
 
     def _give_up_inherited(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
         """Give away the runs of an earlier incarnation: a member that is to leave never publishes a new one."""
@@ -272,9 +272,22 @@ class Manager:
         heirs = [node for node, (_, is_up) in known.items() if is_up and node != self._node]
         reader = self._host.groups[group].state
         if former != self.incarnation and any(runs.owned_ids(reader, self._node)):
-            planned = self._may_plan and former == self.stopped
-            command = TakeOver(self._node, heirs, TAKE_OVER_LIMIT, planned)
-            self._steps.propose_now(group, "inherited", command.encode())
+            planned = former == self.stopped
+            command = self._takeover(known, self._node, heirs, TAKE_OVER_LIMIT, planned=planned)
+            self._steps.propose_now(group, "inherited", command)
+
+    def _takeover(
+        self,
+        known: dict[NodeId, tuple[str, bool]],
+        node: NodeId,
+        heirs: list[NodeId],
+        limit: int,
+        *,
+        planned: bool = False,
+    ) -> bytes:
+        """Return a `TakeOver` from the incarnation that is known now: the `Publish` of the next may be in flight."""
+        newer = (planned, known[node][0]) if self._may_plan else (False, "")
+        return TakeOver(node, heirs, limit, *newer).encode()
 
     def _take_over(
         self,
@@ -301,7 +314,7 @@ class Manager:
             # One that was moved out may have said that it is up just before it heard of that.
             lost = is_dead(node) or (node not in able and (is_up or node != self._node))
             if not lost and is_up and node in leaving:
-                self._steps.propose(group, f"leaves-{node}", TakeOver(node, heirs, 0).encode())
+                self._steps.propose(group, f"leaves-{node}", self._takeover(known, node, heirs, 0))
             elif lost or node in self._overdue:
                 owns = any(runs.owned_ids(reader, node))
                 if is_up and owns and node in able:
@@ -313,9 +326,9 @@ class Manager:
                 if is_up or (owns and heirs):
                     # Without heirs its runs would be parked, also if a `Publish` is committed just before.
                     limit = TAKE_OVER_LIMIT if heirs else 0
-                    command = TakeOver(node, heirs, limit, self._may_plan and not lost)
-                    # A retry could land behind the node's restart, and take the runs that it has resumed.
-                    self._steps.propose_now(group, f"lost-{node}", command.encode())
+                    command = self._takeover(known, node, heirs, limit, planned=not lost)
+                    # A retry could take the runs of a node that responds again.
+                    self._steps.propose_now(group, f"lost-{node}", command)
 
     def _forget(self, group: GroupId) -> None:
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT

@@ -949,7 +949,8 @@ class Executor:
         for live in [live for live in own if live.core.idle()][:LEAVES_PER_TICK]:
             self._driver.hand_over(live, home_of(live.id, up), "its node leaves", planned=True)
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
-            command = TakeOver(self._node, up, ASLEEP_PER_TICK, planned=True)
+            incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
+            command = TakeOver(self._node, up, ASLEEP_PER_TICK, True, incarnation)
             if self._port.refusal(command.encode()):
                 command = TakeOver(self._node, up, ASLEEP_PER_TICK)
             self._port.submit(command.encode(), lambda _answer: None)
