@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import Node
+from raftoral import Node, Parallel, Sleep
 from raftoral.codec import pack
 from raftoral.ids import NodeId, RunId
 from raftoral.machines import mail, runs
@@ -97,6 +97,62 @@ async def test_an_attempt_outlives_a_snapshot() -> None:
         made.members[0].executor.replaced()
         await made.ended("r")
         assert begun == [1]
+
+
+@run
+async def test_an_interrupted_attempt_still_counts_after_a_snapshot() -> None:
+    """A node that stops was cut off, and catches up before it hands the run over."""
+    begun: list[int] = []
+
+    @activity("charge")
+    async def charge() -> None:
+        begun.append(current().attempt)
+        await asyncio.sleep(1)
+
+    @workflow("w", version=1)
+    def w() -> Flow[None]:
+        yield from Compute("payment", charge)
+
+    async with cluster(registry(w), registry(w)) as made:
+        made.start("r", w)
+        await made.until(lambda: len(begun) == 1)
+        owner = made.owner("r")
+        owner.executor.stop()
+        owner.executor.under_way()[0].task.cancel()
+        await made.until(lambda: not owner.executor.under_way())
+        owner.executor.replaced()
+        made.commit(TakeOver(owner.node, [], 0).encode())
+        await made.until(lambda: owner.executor.tick() or len(begun) == 2)
+        assert begun == [1, 2]
+
+
+@run
+async def test_an_attempt_counts_if_its_workflow_gets_stuck_on_that_node() -> None:
+    """The next owner repeats it under a new number."""
+    begun: list[int] = []
+    breaks = [KeyboardInterrupt()]
+
+    @activity("charge")
+    async def charge() -> None:
+        begun.append(current().attempt)
+        await asyncio.sleep(1)
+
+    def pay() -> Flow[None]:
+        yield from Compute("payment", charge)
+
+    def other() -> Flow[None]:
+        yield from Sleep("100ms")
+        if breaks:
+            raise breaks.pop()
+
+    @workflow("w", version=1)
+    def w() -> Flow[None]:
+        yield from Parallel("both", pay(), other())
+
+    async with cluster(registry(w), registry(w)) as made:
+        made.start("r", w)
+        await made.ended("r")
+        assert begun == [1, 2]
 
 
 @run

@@ -107,6 +107,7 @@ class Live:
 
     def close(self) -> None:
         """Drop the generators and the attempts under way."""
+        self.cut |= bool(self.attempts)
         self.give_up_attempts()
         if self.vault is not None:
             self.vault.close()

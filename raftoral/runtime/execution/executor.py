@@ -203,7 +203,7 @@ class Executor:
         kept: list[tuple[Live, Run, list[bytes]]] = []
         for live in [*self.live.values()]:
             known = live.core.run
-            if known.owner != self._node or live.core.idle():
+            if known.owner != self._node or (live.core.idle() and not live.cut):
                 continue
             if known.name == amended or (missed := self._missed(live)) is None:
                 self._cut[live.id] = known.epoch
@@ -626,6 +626,9 @@ class Executor:
         old = self.live.pop(run.id, None)
         if old is not None:
             self._drop(old)
+            known = old.core.run
+            if old.cut and (known.epoch, known.generation) == (run.epoch, run.generation):
+                self._cut[run.id] = run.epoch
         self.asleep[run.id] = _asleep(run.owner)
         self._agenda.add(run.id)
 
@@ -947,6 +950,7 @@ class Executor:
             return
         own = [live for live in self.live.values() if live.core.run.owner == self._node]
         for live in [live for live in own if live.core.idle()][:LEAVES_PER_TICK]:
+            live.cut |= self._cut.get(live.id) == live.core.run.epoch
             self._driver.hand_over(live, home_of(live.id, up), "its node leaves", planned=True)
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
             incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
