@@ -48,8 +48,7 @@ class FakeHost:
 
     def __init__(self) -> None:
         self.state = MemoryKeyValue()
-        conf = SimpleNamespace(voters=tuple(NODES))
-        raw = SimpleNamespace(is_leader=True, conf=conf, status=lambda: SimpleNamespace(conf=conf))
+        raw = SimpleNamespace(is_leader=True, conf=SimpleNamespace(voters=NODES, learners=[]))
         self.groups = {GROUP: SimpleNamespace(state=self.state, raw=raw)}
         self.silent: set[NodeId] = set()
         self.drops = False
@@ -109,9 +108,9 @@ async def start(host: FakeHost, count: int, **options: Any) -> list[runs.Run]:
     return started
 
 
-async def turn(manager: Manager) -> None:
+async def turn(manager: Manager, able=NODES) -> None:
     """Let the manager look once, and what it began end."""
-    manager._serve(GROUP, None, {*NODES}, [])
+    manager._serve(GROUP, None, {*able}, [])
     while manager._steps._busy:
         await asyncio.gather(*manager._steps._busy.values())
 
@@ -177,6 +176,27 @@ def test_a_takeover_that_lands_behind_a_restart_changes_nothing(why) -> None:
         assert host.proposed[-1].lost == node
         assert runs.members_up(host.state) == NODES
         assert list(runs.owned_ids(host.state, node)) == owned
+
+    virtual.run(story())
+
+
+def test_a_learner_that_has_published_is_marked_as_down_and_keeps_its_runs() -> None:
+    """It was moved out and in again while it was away. It is alive, so it hands them over when they are idle."""
+
+    async def story() -> None:
+        host = FakeHost()
+        manager = await settled(host)
+        await start(host, 30)
+        owned = list(runs.owned_ids(host.state, NodeId(3)))
+        conf = host.groups[GROUP].raw.conf
+        conf.voters, conf.learners = NODES[:2], NODES[2:]
+        for _ in range(2):
+            await turn(manager, able=NODES[:2])
+        assert runs.members_up(host.state) == [1, 2]
+        assert list(runs.owned_ids(host.state, NodeId(3))) == owned
+        conf.learners = []
+        await turn(manager, able=NODES[:2])
+        assert not any(runs.owned_ids(host.state, NodeId(3)))
 
     virtual.run(story())
 

@@ -10,7 +10,9 @@ import pytest
 
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management, runs
-from raftoral.runtime.cluster.members import GIVEN_UP_S
+from raftoral.raft.messages import ConfOp
+from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.cluster.members import GIVEN_UP_S, LEADS_FIRST_S
 from raftoral.runtime.monitoring.state import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore
 from tests.runtime.topology import Topology
@@ -133,11 +135,14 @@ def test_a_leader_leaves_also_where_two_of_five_clocks_are_wrong() -> None:
     """It hands its groups to a node with a right clock at once; every node names the wrong ones."""
     cluster = Topology(1)
     cluster.grow(5)
-    for group in cluster.all_groups():
-        lead(cluster, group, 1)
+    for _ in range(2):  # A leader hands a group over for balance once a minute.
+        for group in cluster.all_groups():
+            lead(cluster, group, 1)
+        cluster.run(LEADS_FIRST_S + 2)
     for number in (2, 4):
         cluster.nodes[NodeId(number)].clock.ahead_ms = -60_000
     cluster.run(1)
+    assert {cluster.leader(group).id for group in cluster.all_groups()} == {1}
     for node in cluster.living():
         off_by = {n: wrong_clock_ms(node.host, NodeId(n)) for n in range(1, 6)}
         assert {n: round(ms / 1_000) for n, ms in off_by.items()} == {
@@ -153,6 +158,26 @@ def test_a_leader_leaves_also_where_two_of_five_clocks_are_wrong() -> None:
         leader = cluster.leader(group)
         assert leader is not None
         assert leader.id in {3, 5}
+
+
+def test_a_member_is_marked_as_down_before_it_leaves_a_group(monkeypatch) -> None:
+    """Otherwise a start in flight gives it a run, and that run's attempt is lost."""
+    was_up, change = [], Steps.change
+
+    def watched(steps, group, conf_change):
+        ((op, node),) = conf_change.changes
+        if group != MANAGEMENT and op is ConfOp.REMOVE:
+            was_up.append(node in runs.members_up(steps._host.groups[group].state))
+        change(steps, group, conf_change)
+
+    monkeypatch.setattr(Steps, "change", watched)
+    cluster = Topology(1)
+    cluster.grow(3)
+    cluster.run(3)
+    assert cluster.remove(3) == ["ok", "leaving"]
+    cluster.until(cluster.is_settled, SETTLES_S)
+    assert was_up
+    assert not any(was_up)
 
 
 def test_a_joiner_that_never_came_can_be_removed() -> None:

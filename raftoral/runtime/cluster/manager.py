@@ -299,21 +299,22 @@ class Manager:
         """Take the runs of members that are dead (`raftoral.runtime.cluster.liveness`), or are members no more.
 
         A member that is to leave is down before it is gone: it gets nothing new, and hands over each run by
-        itself when that is idle, so that no attempt is thrown away. So does one that stops. Only a node that
-        leaves the cluster has a time limit for that.
+        itself when that is idle, so that no attempt is thrown away. So does one that stops, and one that
+        published before it learned that it is a learner again. Only a node that leaves the cluster has a time limit.
         """
         responds, is_dead = self._liveness.responds, self._liveness.is_dead
         up = [node for node, (_, is_up) in known.items() if is_up]
-        voters = self._host.groups[group].raw.status().conf.voters
+        conf = self._host.groups[group].raw.conf
         alive = [node for node in up if node in able and responds(node)]
-        if 2 * sum(map(responds, voters)) <= len(voters):
+        if 2 * sum(map(responds, conf.voters)) <= len(conf.voters):
             return  # Not a quorum: this node is the one that is cut off.
         heirs = [node for node in alive if node not in leaving]
         reader = self._host.groups[group].state
         for node, (_, is_up) in known.items():
             # One that was moved out may have said that it is up just before it heard of that.
-            lost = is_dead(node) or (node not in able and (is_up or node != self._node))
-            if not lost and is_up and node in leaving:
+            is_out = node not in conf.voters and node not in conf.learners
+            lost = is_dead(node) or (is_out and (is_up or node != self._node))
+            if not lost and is_up and (node in leaving or node not in able):
                 self._steps.propose(group, f"leaves-{node}", self._takeover(known, node, heirs, 0))
             elif lost or node in self._overdue:
                 owns = any(runs.owned_ids(reader, node))

@@ -176,8 +176,10 @@ class Members:
     ) -> ConfOp | None:
         """Return the change that brings a node nearer to its end in the group; None for not yet."""
         if group != MANAGEMENT:
-            owns = any(runs.owned_ids(self._host.groups[group].state, node))
-            return None if owns else ConfOp.REMOVE
+            reader = self._host.groups[group].state
+            # While it is up, a start in flight may give it a run, whose attempt it could not settle.
+            may_get_runs = node in runs.members_up(reader) and self._answers(node)
+            return None if may_get_runs or any(runs.owned_ids(reader, node)) else ConfOp.REMOVE
         if management.is_gone(topology, node):
             waited = self._now() - self._gone_since.setdefault(node, self._now())
             # It stops once it has applied that it is gone. Until then its log must go on.
