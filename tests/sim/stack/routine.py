@@ -159,6 +159,8 @@ class RoutineCluster(MovingCluster):
 
     def _stop_unheard(self, node: SimNode) -> float:
         """Stop a node that reaches no other, so that only its data folder knows."""
+        if self.events.now + self.stop_grace_s + 1.5 > self.seconds:
+            return self._stop(node)  # The network heals at the end, and its port would refuse.
         pairs = {pair for other in self.nodes for pair in ((node.id, other), (other, node.id))}
         for pair in pairs:
             self.network.cut(*pair)
