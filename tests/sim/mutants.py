@@ -18,12 +18,14 @@ from raftoral.groups import host as host_module
 from raftoral.groups import reads as reads_module
 from raftoral.groups import router
 from raftoral.groups.clock import PeerClocks
+from raftoral.groups.sleep import Sleep
 from raftoral.ids import NOBODY, Index, NodeId, Term
 from raftoral.raft import core as core_module
 from raftoral.raft import elections, following, log, quorum, replication
 from raftoral.raft.core import Core
 from raftoral.raft.membership import Change, Membership
 from raftoral.raft.messages import Entry, HardState, Message, MessageType
+from raftoral.raft.node import RawNode
 from raftoral.raft.progress import Progress
 from raftoral.storage import group as store_module
 from raftoral.storage import records
@@ -73,6 +75,14 @@ def _acknowledge_before_sync(_right: object) -> object:
         self._store.flush(sync=False)
 
     return sync
+
+
+def _votes_wait_with_the_state(right: Callable[[NodeStore], None]) -> object:
+    def sync_logs(self: NodeStore) -> None:
+        self.state_can_wait = True
+        right(self)
+
+    return sync_logs
 
 
 def _forget_the_vote(_right: object) -> object:
@@ -369,7 +379,19 @@ def _look_at_no_clock(_right: object) -> object:
     return lambda _peer_clocks: None
 
 
+# ------------------------------------------------------------------ sleep
+def _never_wake(_right: object) -> object:
+    return lambda _sleep, _tick: []
+
+
+def _settled_without_asking(_right: object) -> object:
+    return property(lambda raw: raw.is_leader)
+
+
 MUTANTS: Final = (
+    Mutant("sleep on when the leader is gone", Sleep, "overdue", _never_wake),
+    Mutant("sleep before all have caught up", RawNode, "is_settled", _settled_without_asking),
+    Mutant("sync the logs without a vote", NodeStore, "sync_logs", _votes_wait_with_the_state),
     Mutant("acknowledge before the sync", host_module.Host, "_sync", _acknowledge_before_sync),
     Mutant("forget the vote", store_module.GroupStore, "set_hard_state", _forget_the_vote),
     Mutant("lose the hard state", store_module.GroupStore, "set_hard_state", _lose_the_hard_state),

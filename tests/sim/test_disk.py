@@ -92,14 +92,20 @@ def test_a_flipped_bit_is_known_until_it_is_gone() -> None:
     assert not disk.damaged()
 
 
-def test_the_sync_of_a_round_leaves_the_machine_for_later():
-    """After a crash the state and its index are those of one moment, and the log has the rest."""
+def with_staged_state():
+    """Return a disk, its node and a group that has applied entry 2 and written nothing of it."""
     disk = SimDisk()
     node, group = begun(disk)
     group.append([entry(2)])
     group.machine.put(b"key", b"value")
     group.set_applied(Index(2))
     group.stage()
+    return disk, node, group
+
+
+def test_the_sync_of_a_round_leaves_the_machine_for_later():
+    """After a crash the state and its index are those of one moment, and the log has the rest."""
+    disk, node, group = with_staged_state()
     group.append([entry(3)])
     node.sync_logs()
     assert group.machine.get(b"key") == b"value"
@@ -110,12 +116,7 @@ def test_the_sync_of_a_round_leaves_the_machine_for_later():
 
 def test_a_vote_and_a_compaction_never_wait():
     """The state goes with them, since the entries that would bring it back are gone."""
-    disk = SimDisk()
-    node, group = begun(disk)
-    group.append([entry(2)])
-    group.machine.put(b"key", b"value")
-    group.set_applied(Index(2))
-    group.stage()
+    disk, node, group = with_staged_state()
     group.compact(Index(2))
     group.append([entry(3)])
     node.sync_logs()
