@@ -12,7 +12,9 @@ taken from mailboxes, and nothing else that the run waits for is answered beside
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
 
 from raftoral.convert import result_as
@@ -815,13 +817,28 @@ class RunOwner:
             return  # It has only waited in its queue.
         asked = runs.settled_at(self._around.reader, self.run, position)
         since = max(asked, self._may_begin(wait) - UNAWARE_MS)
-        lost = tuple(at for at in self._lost_owners() if at >= since)
+        losses = deciding.unless_paused(self._lost_owners(), asked, self._pauses(position))
+        lost = tuple(at for at in losses if at >= since)
         if len(self._lost_owners()) < owners.LOSSES_KEPT:
             # Those that were counted before the last failure do not count again.
             counted = wait.lost - len(wait.owners_lost)
-            more = sum(at >= asked for at in self._lost_owners()) - counted
+            more = len(losses) - counted
             lost = lost[max(0, len(lost) - more) :]
         wait.count_lost(lost)
+
+    def _pauses(self, since: Position) -> list[tuple[float, float]]:
+        """Return when the pauses began and ended that a step has met which was asked for at ``since``."""
+        assert self.replay is not None
+        run, reader, marks = self.run, self._around.reader, self.replay.pauses
+        found: list[tuple[float, float]] = []
+        for paused, resumed in zip_longest(marks[::2], marks[1::2]):
+            if resumed is None or resumed > since:
+                # A run that starts in a queue is paused by the same entry.
+                is_first = paused < since or (paused == 1 and run.queue and not run.generation)
+                began = -math.inf if is_first else runs.settled_at(reader, run, paused)
+                ended = math.inf if resumed is None else runs.settled_at(reader, run, resumed)
+                found.append((began, ended))
+        return found
 
     def _lost_owners(self) -> tuple[Millis, ...]:
         if self._losses is None:

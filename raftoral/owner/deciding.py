@@ -47,7 +47,7 @@ from raftoral.replay.waits import (
 from raftoral.values import format_span, millis_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container
+    from collections.abc import Callable, Container, Iterable, Sequence
     from datetime import timedelta
 
     from raftoral.values import Value
@@ -228,6 +228,22 @@ def _compute(wait: ComputeWait, facts: Facts) -> Decision:
         why = "its owner was lost while it ran, and it may be attempted once only"
         return Settle(attempted(wait, WorkflowFailed("Interrupted", why), facts))
     return BEGIN if wait.due is None else Begin(wait.due)
+
+
+def unless_paused(
+    losses: Iterable[Millis], asked: Millis, pauses: Sequence[tuple[float, float]]
+) -> list[Millis]:
+    """Return those ``losses`` since a step was ``asked`` for that may have ended an attempt of it.
+
+    An owner that had the run only during one pause has begun none.
+    """
+    found, before = [], asked
+    for at in losses:
+        if at >= asked:
+            if not any(began < before and at < ended for began, ended in pauses):
+                found.append(at)
+            before = at
+    return found
 
 
 def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = ()) -> str:

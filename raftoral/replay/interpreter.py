@@ -131,6 +131,8 @@ class Replay(Advancing):
     ) -> None:
         super().__init__(run_id, lockstep=lockstep, observe=observe)
         self._begin_body = begin
+        self.pauses: list[Position] = []
+        """Where the run was paused and resumed, alternately."""
         for data in filter(is_child, known):
             asked = decode(data)
             assert isinstance(asked, ChildRequested)
@@ -312,9 +314,11 @@ class Replay(Advancing):
             wait.due = None
             self.changed[path] = None
 
-    def _on_pause(self, _event: Event, data: bytes) -> None:
+    def _on_pause(self, event: Event, data: bytes) -> None:
         # Pausing keeps the owner from acting, which is not the code's business.
         self._ahead.passed(data)
+        if isinstance(event, Resumed) == len(self.pauses) % 2:
+            self.pauses.append(Position(self.position - 1))
 
     def _on_arrival(self, event: ChildEnded | CallbackEnded, data: bytes) -> None:
         """A child ended, or a callback was completed: the branches that wait for it go on."""

@@ -12,7 +12,7 @@ from raftoral import Node, Parallel, Sleep
 from raftoral.codec import pack
 from raftoral.ids import NodeId, RunId
 from raftoral.machines import mail, runs
-from raftoral.machines.commands import HandOver, Resume, Signal, TakeOver, Update
+from raftoral.machines.commands import HandOver, Pause, Resume, Signal, StartRun, TakeOver, Update
 from raftoral.replay.context import current
 from raftoral.replay.effects import (
     Checkpoint,
@@ -26,6 +26,7 @@ from raftoral.replay.effects import (
 from raftoral.replay.effects import Update as Request
 from raftoral.replay.history import ActivityEnded, AttemptFailed, CellSet, decode
 from raftoral.testing import run as run_in_test
+from tests import virtual
 from tests.bench.processes import free_port
 from tests.runtime.cluster import Cluster, Member, cluster, events, registry, run
 
@@ -75,6 +76,49 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
         assert begun == [1, 2, 3, 4, 5]
         done = [e for e in events(made, "r") if isinstance(e, AttemptFailed | ActivityEnded)]
         assert [e[1] if isinstance(e, AttemptFailed) else e.attempts for e in done] == [4, 5]
+
+
+@pytest.mark.parametrize(
+    ("when", "numbers"),
+    [("queued", [1]), ("between", [1]), ("during", [1, 2]), ("twice", [1, 2, 3])],
+)
+def test_owners_that_are_lost_while_a_run_is_paused_lose_no_attempt(when, numbers):
+    """Only one that had begun the step before. So a long wait in a queue does not park a run."""
+    begun: list[int] = []
+
+    @activity("charge")
+    async def charge() -> None:
+        begun.append(current().attempt)
+        await asyncio.sleep(5)
+
+    @activity("prepare")
+    async def prepare() -> None:
+        await asyncio.sleep(1)
+
+    @workflow("w", version=1)
+    def w() -> Flow[None]:
+        if when == "between":
+            yield from Compute("before", prepare)
+        yield from Compute("payment", charge)
+
+    async def story() -> None:
+        async with cluster(registry(w)) as made:
+            place = {"queue": "imports", "priority": 5} if when == "queued" else {}
+            made.do(StartRun("r", "w", 1, "m", pack({}), 0, **place))
+            for turn in range(2 if when == "twice" else 1):
+                await asyncio.sleep(0.5)
+                if when != "queued":
+                    made.do(Pause(RunId("r"), "operator", f"pause {turn}"))
+                for _ in range(7):
+                    await asyncio.sleep(1)
+                    await restarted(made, made.members[0])
+                await asyncio.sleep(1)
+                assert made.find("r").status == "paused"
+                made.do(Resume(RunId("r"), f"resume {turn}"))
+            await made.ended("r")
+            assert begun == numbers
+
+    virtual.run(story())
 
 
 @run
