@@ -80,7 +80,10 @@ class Sealed:
 
 def pack_sealed(digest: bytes, data: bytes) -> bytes:
     """Return `pack` of a `Sealed`."""
-    packed: bytes = _pack(tuple.__new__(msgpack.ExtType, (_SEALED, _SEAL + digest + data)))
+    inside = _SEAL + digest + data
+    if _SEAL_HEAD <= len(inside) < 256:
+        return b"\xc7%c%c%b" % (len(inside), _SEALED, inside)  # The format "ext 8" of MessagePack.
+    packed: bytes = _pack(msgpack.ExtType(_SEALED, inside))
     return packed
 
 
@@ -92,9 +95,8 @@ def may_be_sealed(data: bytes) -> bool:
 def bare(data: bytes) -> bytes:
     """Return bytes that are equal for equal values: no tags, and of each `Sealed` only the digest."""
     if data.startswith(_UNSORTED) and (flat_map := _unpack_flat(data)) is not None:
-        data = _pack(dict(sorted(flat_map.items())))
-    else:
-        data = _changed(data, essence)
+        return _pack_sorted(flat_map)
+    data = _changed(data, essence)
     if _SEAL not in data:
         return data
 
@@ -109,7 +111,7 @@ def bare(data: bytes) -> bytes:
 
 def is_tagged(data: bytes) -> bool:
     """Return False if packed bytes surely hold no tag, without reading them."""
-    return _MARK_BYTES in data
+    return data.find(_MARK_BYTES) >= 0  # `in` first tries, and fails, to read it as an int.
 
 
 def untagged(data: bytes) -> bytes:
@@ -425,6 +427,7 @@ _ATOMS: Final = frozenset({type(None), bool, int, float, str})
 _Int: TypeAlias = Annotated[int, msgspec.Meta(ge=INT_MIN, le=INT_MAX)]
 _Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 _read_flat: Final = msgspec.msgpack.Decoder(dict[str, bool | _Int | _Finite | str | None]).decode
+_pack_sorted: Final = msgspec.msgpack.Encoder(order="sorted").encode
 _FLAT_HEADS: Final = frozenset(bytes([first]) for first in (*range(0x81, 0x90), 0xDE))
 """How a map of 1 to 65,535 items begins."""
 _UNSORTED: Final = _pack([_MARK, "", None])[:-1]

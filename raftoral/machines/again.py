@@ -89,6 +89,8 @@ def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
 
 def events_of(reader: Reader, run: Run) -> list[bytes]:
     """Return all events that `answer_of` and `parts_of` can give."""
+    if run.keys == run.generation:
+        return []
     prefix = layout.again_key(run.id, "")
     found = (
         data if b"\0" in key[len(prefix) :] else Known(*unpack_record(data)).answer

@@ -597,7 +597,7 @@ def take(data: bytes) -> Event:
     if (parts := split_result(data)) is not None:
         path, call, value, attempts = parts
         result = ActivityEnded(path, call, True, unpack(value, VALUE_DEPTH_MAX), attempts)
-        if len(data) <= _TAKEN_BYTES_MAX:
+        if len(data) <= _TAKEN_BYTES_MAX and not isinstance(result.value, Sealed):
             if len(_taken) >= _TAKEN_MAX:
                 _taken.clear()
             _taken[data] = result

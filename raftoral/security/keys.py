@@ -7,6 +7,7 @@ import json
 import os
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -24,6 +25,11 @@ ID_BYTES: Final = 4
 NONCE_BYTES: Final = 12
 HEAD_BYTES: Final = ID_BYTES + 2 * NONCE_BYTES
 """Before each encrypted value: the id of its key, a salt and a nonce."""
+
+VALUES_PER_SALT: Final = 2**16
+"""Each salt derives an AES key. With random nonces one key may encrypt only 2**32 values (NIST SP 800-38D, 8.3)."""
+
+_CIPHERS_MAX: Final = 64
 
 
 class Codec(Protocol):
@@ -52,6 +58,9 @@ class KeyRing:
         self._path = Path(path)
         self._seen: tuple[int, ...] = ()
         self._keyed: dict[bytes, hmac.HMAC] = {}
+        self._salts: dict[bytes, Iterator[bytes]] = {}
+        """For each key: its id and the current salt, as often as that may still be used."""
+        self._ciphers: dict[bytes, AESGCM] = {}
         self._digest_key, self._keys = _read(self._path)
 
     async def encode(self, data: bytes) -> bytes:
@@ -74,8 +83,12 @@ class KeyRing:
 
     def encrypt(self, key: bytes, data: bytes) -> bytes:
         """Return ``data`` encrypted with a key that `ids` has just returned."""
-        head = key + os.urandom(2 * NONCE_BYTES)
-        return head + self._cipher(head).encrypt(head[-NONCE_BYTES:], data, head)
+        while (salted := next(self._salts.get(key) or iter(()), None)) is None:
+            self._salts[key] = repeat(key + os.urandom(NONCE_BYTES), VALUES_PER_SALT)
+        # The nonce is random, not a counter: a forked process has the same salt.
+        nonce = os.urandom(NONCE_BYTES)
+        head = salted + nonce
+        return head + self._cipher(salted).encrypt(nonce, data, head)
 
     async def decode(self, data: bytes) -> bytes:
         """Return ``data`` decrypted; `CodecFailed` if its key is missing, or if it was changed."""
@@ -89,7 +102,8 @@ class KeyRing:
                 f"with `raftoral keys merge {self._path} OTHER`, where OTHER is a key file that has it"
             )
         try:
-            return self._cipher(head).decrypt(head[-NONCE_BYTES:], data[HEAD_BYTES:], head)
+            cipher = self._cipher(head[: ID_BYTES + NONCE_BYTES])
+            return cipher.decrypt(head[-NONCE_BYTES:], data[HEAD_BYTES:], head)
         except (InvalidTag, ValueError):
             raise CodecFailed(f"an encrypted value or its key {name.hex()} is damaged") from None
 
@@ -97,9 +111,15 @@ class KeyRing:
         """Return the HMAC-SHA256 of ``data``, by a key that a rotation keeps."""
         return self._hmac(self._digest_key, data)
 
-    def _cipher(self, head: bytes) -> AESGCM:
-        # A key for each value: with random nonces one key may encrypt only 2**32 (NIST SP 800-38D, 8.3).
-        return _aes_gcm()(self._hmac(self._keys[head[:ID_BYTES]], head[:-NONCE_BYTES]))
+    def _cipher(self, salted: bytes) -> AESGCM:
+        """Return the cipher for a key's id and a salt. Setting one up costs more than a small value does."""
+        cipher = self._ciphers.get(salted)
+        if cipher is None:
+            if len(self._ciphers) >= _CIPHERS_MAX:
+                self._ciphers.clear()
+            derived = self._hmac(self._keys[salted[:ID_BYTES]], salted)
+            cipher = self._ciphers[salted] = _aes_gcm()(derived)
+        return cipher
 
     def _hmac(self, key: bytes, data: bytes) -> bytes:
         # `hmac.digest` sets the key up again and releases the GIL, which costs more than a small value does.
@@ -120,7 +140,7 @@ class KeyRing:
             raise CodecFailed(f"cannot read the keys in {self._path}; put the file back") from None
         if digest_key != self._digest_key:
             raise CodecFailed(f"{self._path} holds another key ring now; put the right one back")
-        self._seen, self._keys = seen, keys
+        self._seen, self._keys, self._ciphers = seen, keys, {}
 
 
 @cache

@@ -119,3 +119,11 @@ def test_a_plain_call_has_the_same_bytes_under_all_rules(rules, args):
     short = outcome(packing.call_bytes, effect, rules)
     with patch.object(packing, "are_plain", lambda _values: False):
         assert short == outcome(packing.call_bytes, effect, rules)
+
+
+def test_a_sealed_value_has_the_same_bytes_either_way():
+    """Around each length at which MessagePack takes another form."""
+    digest = bytes(range(codec.DIGEST_BYTES))
+    for length in (*range(300), 65_515, 65_516):
+        data = b"x" * length
+        assert codec.pack_sealed(digest, data) == codec.pack(codec.Sealed(digest, data))

@@ -10,6 +10,7 @@ import pytest
 from raftoral import Node
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.execution.driver import Driver
+from raftoral.security import keys
 from raftoral.security.keys import KeyRing, create_ring
 from tests.bench.app import registry, ten
 from tests.bench.processes import free_port
@@ -45,3 +46,19 @@ def test_steps_share_entries_and_are_not_decrypted_by_their_owner(tmp_path, monk
     assert asyncio.run(main()) == [45] * 20
     assert calls["open_event"] <= 2 * 20
     assert 10 <= calls["_propose"] < 200
+
+
+def test_a_salt_serves_a_limited_number_of_values_each_with_its_own_nonce(tmp_path, monkeypatch):
+    """Another ring reads them all, also with more salts than it keeps ciphers for."""
+    monkeypatch.setattr(keys, "VALUES_PER_SALT", 3)
+    create_ring(tmp_path / "keys")
+    writer, reader = KeyRing(tmp_path / "keys"), KeyRing(tmp_path / "keys")
+
+    async def main():
+        stored = [await writer.encode(b"same") for _ in range(300)]
+        assert {await reader.decode(each) for each in stored} == {b"same"}
+        return stored
+
+    heads = [each[: keys.HEAD_BYTES] for each in asyncio.run(main())]
+    assert {*Counter(head[: -keys.NONCE_BYTES] for head in heads).values()} == {3}
+    assert len({head[-keys.NONCE_BYTES :] for head in heads}) == 300

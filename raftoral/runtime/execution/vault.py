@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral.codec import Sealed
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
@@ -18,13 +18,16 @@ from raftoral.machines.commands import Settle
 from raftoral.replay.history import NOTES, chained, in_history, is_beside
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from raftoral.machines.runs import Run
     from raftoral.owner.core import Committed, Parked
     from raftoral.runtime.base.sealing import Sealer
 
 log = logging.getLogger("raftoral.encryption")
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 AGAIN_S: Final = 1.0
 """How soon a codec that failed is asked again."""
@@ -33,7 +36,7 @@ EVENTS_MAX: Final = 500
 """How many events one settlement has, so that it still fits an entry when each of them has grown."""
 
 AT_ONCE_MAX: Final = 16
-"""So many events are sealed without a turn of the loop."""
+"""So many events are sealed or opened without a turn of the loop."""
 
 
 class Vault:
@@ -80,9 +83,25 @@ class Vault:
                 self._plain[each] = self._proposed.pop(each)
             elif each not in self._plain:
                 lacking.append(each)
-        if lacking:
-            self._opening = asyncio.get_running_loop().create_task(self._open(lacking))
-        return not lacking
+        if not lacking or self._at_once(self._decrypt, lacking, len(lacking)):
+            return True
+        self._opening = asyncio.get_running_loop().create_task(self._open(lacking))
+        return False
+
+    def _at_once(
+        self, work: Callable[[T, Sealer], Coroutine[Any, Any, R]], given: T, count: int
+    ) -> R | None:
+        """Return the result of work on ``count`` values; None if it needs a task, which also reports errors."""
+        sealer = self.sealer.immediate
+        if sealer is None or count > AT_ONCE_MAX:
+            return None
+        try:
+            work(given, sealer).send(None)
+        except StopIteration as end:
+            return cast("R", end.value)
+        except RaftoralError:
+            return None
+        raise AssertionError("this codec has waited")
 
     def just_sealed(self, stored: Sequence[bytes]) -> list[bytes] | None:
         """Return the plain form of a single committed event that was sealed here, unless others wait before it."""
@@ -95,16 +114,20 @@ class Vault:
 
     async def _open(self, lacking: list[bytes | Sealed]) -> None:
         try:
-            for each in lacking:
-                if isinstance(each, Sealed):
-                    self._plain[each] = await self.sealer.open(each)
-                else:
-                    self._plain[each] = await self.sealer.open_event(each)
-            self.problem = ""
+            await self._decrypt(lacking, self.sealer)
         except RaftoralError as error:
             await self._wait(error)
         self._opening = None
         self._opened()
+
+    async def _decrypt(self, lacking: list[bytes | Sealed], sealer: Sealer) -> bool:
+        for each in lacking:
+            if isinstance(each, Sealed):
+                self._plain[each] = await sealer.open(each)
+            else:
+                self._plain[each] = await sealer.open_event(each)
+        self.problem = ""
+        return True
 
     async def _wait(self, error: RaftoralError) -> None:
         if self.problem != str(error):
@@ -133,16 +156,9 @@ class Vault:
     # -------------------------------------------------------------- sealing
     def sealed_at_once(self, settle: Settle) -> Settle | None:
         """Return a settlement as it is proposed; None if it has to go by `seal`, which also reports errors."""
-        sealer = self.sealer.immediate
-        if sealer is None or self._sealing is not None or len(settle.events) > AT_ONCE_MAX:
+        if self._sealing is not None:
             return None
-        try:
-            self._sealed(settle, sealer).send(None)
-        except StopIteration as end:
-            return cast("Settle", end.value)
-        except RaftoralError:
-            return None
-        raise AssertionError("this codec has waited")
+        return self._at_once(self._sealed, settle, len(settle.events))
 
     def seal(self, settle: Settle, done: Callable[[Settle | RaftoralError], None]) -> None:
         """Seal a settlement, behind those before."""
