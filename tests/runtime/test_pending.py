@@ -121,9 +121,8 @@ def test_owners_that_are_lost_while_a_run_is_paused_lose_no_attempt(when, number
     virtual.run(story())
 
 
-@run
-async def test_an_attempt_outlives_a_snapshot() -> None:
-    """The owner lagged and stays the owner, so its attempt continues."""
+def paying():
+    """Return a workflow of one slow step, and the numbers of the attempts that began."""
     begun: list[int] = []
 
     @activity("charge")
@@ -135,6 +134,13 @@ async def test_an_attempt_outlives_a_snapshot() -> None:
     def w() -> Flow[None]:
         yield from Compute("payment", charge)
 
+    return w, begun
+
+
+@run
+async def test_an_attempt_outlives_a_snapshot() -> None:
+    """The owner lagged and stays the owner, so its attempt continues."""
+    w, begun = paying()
     async with cluster(registry(w)) as made:
         made.start("r", w)
         await made.until(lambda: len(begun) == 1)
@@ -146,17 +152,7 @@ async def test_an_attempt_outlives_a_snapshot() -> None:
 @run
 async def test_an_interrupted_attempt_still_counts_after_a_snapshot() -> None:
     """A node that stops was cut off, and catches up before it hands the run over."""
-    begun: list[int] = []
-
-    @activity("charge")
-    async def charge() -> None:
-        begun.append(current().attempt)
-        await asyncio.sleep(1)
-
-    @workflow("w", version=1)
-    def w() -> Flow[None]:
-        yield from Compute("payment", charge)
-
+    w, begun = paying()
     async with cluster(registry(w), registry(w)) as made:
         made.start("r", w)
         await made.until(lambda: len(begun) == 1)
