@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import UsageError
 from raftoral.registry.interceptors import Interceptor
 from raftoral.replay import history as h
+from raftoral.replay.describe import describe_call
 from raftoral.replay.failures import as_error
-from raftoral.replay.wording import describe_call
 
 try:
     from opentelemetry import propagate, trace

@@ -30,9 +30,9 @@ from raftoral.errors import (
 from raftoral.replay import history
 from raftoral.replay.context import attempt_context
 from raftoral.replay.effects import Activity, as_span
-from raftoral.replay.memory import Memory
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED
 from raftoral.replay.packing import result_bytes, result_of
+from raftoral.replay.remembered import Memory
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:

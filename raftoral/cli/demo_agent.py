@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final, Self
 from raftoral._assets import asset
 from raftoral.cli.demo_cluster import PATIENCE_SECONDS, DemoFailed, form, in_folder, processes
 from raftoral.client.clients import Client
+from raftoral.replay.describe import describe
 from raftoral.replay.history import Remembered, decode
-from raftoral.replay.wording import describe
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -26,7 +26,7 @@ from raftoral.cli.options import (
     split,
     tell,
 )
-from raftoral.replay.wording import fields_text
+from raftoral.replay.describe import fields_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import bare, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, RunId
-from raftoral.machines import layout, runs
-from raftoral.machines.growing import arrive
-from raftoral.machines.step import Refused, canonical, check_sealed
+from raftoral.machines import keyspace, runs
+from raftoral.machines.appends import arrive
+from raftoral.machines.context import Refused, canonical, check_sealed
 from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.replay.history import CallbackEnded, CallbackOpened
     from raftoral.values import Value
 
@@ -118,12 +118,12 @@ class Open:
 
 def find(reader: Reader, run_id: RunId, path: str) -> Open | None:
     """Return the callback of a step, done or not; None if it was never opened."""
-    data = reader.get(layout.callback_key(run_id, path))
+    data = reader.get(keyspace.callback_key(run_id, path))
     return None if data is None else Open(*unpack_record(data))
 
 
 def _put(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
-    txn.put(layout.callback_key(run_id, path), pack_record(astuple(record)))
+    txn.put(keyspace.callback_key(run_id, path), pack_record(astuple(record)))
 
 
 def _digest(ok: bool, value: Value) -> bytes:

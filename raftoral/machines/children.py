@@ -12,16 +12,17 @@ from typing import TYPE_CHECKING
 from raftoral.codec import VALUE_BYTES_MAX, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Index, RunId
-from raftoral.machines import again, commands, layout, outbox, runs
+from raftoral.machines import commands, keyspace, outbox, runs
 from raftoral.machines.outbox import Begin, Say
+from raftoral.machines.retry import reuse
 from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX, ChildRequested
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.replay.history import Failure, RunEnded
 
 
@@ -118,7 +119,7 @@ class Child:
 
 def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
     """Return the child that a step awaits or will close, or None."""
-    data = reader.get(layout.child_key(run_id, path))
+    data = reader.get(keyspace.child_key(run_id, path))
     return None if data is None else Child(*unpack_record(data))
 
 
@@ -133,13 +134,13 @@ def ask(step: Step, run: Run, event: ChildRequested) -> Run:
     given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
     policy = commands.JOIN
     if run.keys != run.generation:
-        policy = commands.RESUME_ANEW if again.new_keys(step.txn, run) else commands.RESUME
+        policy = commands.RESUME_ANEW if reuse.new_keys(step.txn, run) else commands.RESUME
     begin = Begin(parent.child(), parent.encode(), event.name, event.version, given)
     begin = replace(begin, policy=policy, restored=run.restored)
     number = outbox.post(step, begin)
     if parent.awaited or event.close != "abandon":
         child = Child(begin.run_id, event.close, parent.awaited, parent.asked, number)
-        step.txn.put(layout.child_key(run.id, event.path), pack_record(astuple(child)))
+        step.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
     return run
 
 
@@ -160,7 +161,7 @@ def ask_again(step: Step, run_id: RunId) -> None:
             given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
             begin = Begin(child.id, parent.encode(), event.name, event.version, given)
             child = replace(child, begin=outbox.post(step, begin))
-            step.txn.put(layout.child_key(run_id, event.path), pack_record(astuple(child)))
+            step.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
 
 
 def leave(step: Step, run: Run, path: str) -> None:
@@ -168,14 +169,14 @@ def leave(step: Step, run: Run, path: str) -> None:
     child = find(step.txn, run.id, path)
     if child is None:
         return
-    step.txn.delete(layout.child_key(run.id, path))
+    step.txn.delete(keyspace.child_key(run.id, path))
     if child.close != "abandon":
         outbox.close(step, child.begin, child.id, child.close)
 
 
 def leave_all(step: Step, run: Run) -> None:
     """Close the children of a run that ends or begins again."""
-    prefix = layout.child_key(run.id, "")
+    prefix = keyspace.child_key(run.id, "")
     for key in [key for key, _ in step.txn.scan(prefix)]:
         leave(step, run, key[len(prefix) :].decode())
 
@@ -184,7 +185,7 @@ def settle(step: Step, run: Run, path: str) -> None:
     """Forget a child whose end is taken; what asks for its start is not needed any more."""
     child = find(step.txn, run.id, path)
     assert child is not None, "the end of a child that is not open"
-    step.txn.delete(layout.child_key(run.id, path))
+    step.txn.delete(keyspace.child_key(run.id, path))
     outbox.drop(step.txn, child.begin)
 
 
@@ -196,7 +197,7 @@ def awaited(reader: Reader, command: commands.ChildEnded) -> bool:
 
 def open_children(reader: Reader, run_id: RunId) -> list[tuple[str, Child]]:
     """Return the children that a run awaits or will close, by path."""
-    prefix = layout.child_key(run_id, "")
+    prefix = keyspace.child_key(run_id, "")
     return [
         (key[len(prefix) :].decode(), Child(*unpack_record(data)))
         for key, data in reader.scan(prefix)

@@ -2,7 +2,7 @@
 
 A new field comes last and has a default, which older entries are read with. ``request`` is the id of
 a user's request, empty for none: with it a copy changes nothing more, however late it comes
-(`raftoral.machines.repeats`). What users bring (inputs, payloads, results) is packed; times are
+(`raftoral.machines.deduplication`). What users bring (inputs, payloads, results) is packed; times are
 milliseconds on a group's clock.
 """
 
@@ -24,7 +24,7 @@ from raftoral.ids import (
     RunId,
     Version,
 )
-from raftoral.machines.command import Command, Decoder, command
+from raftoral.machines.command_codec import Command, Decoder, command
 from raftoral.replay import history
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class StartRun(Command):
     ``retention`` says how long history and result are kept after the end, ``id_retention`` how long
     the id stays taken, which is never shorter. With a ``queue`` the run waits there, as ``key`` and with
     ``priority``, before it begins. ``rules`` are those that the run follows (`raftoral.replay.rules`).
-    ``restored``: a lost cluster may have started this run already (`raftoral.machines.restored`).
+    ``restored``: a lost cluster may have started this run already (`raftoral.machines.restored_runs`).
     ``thorough`` is as in `RetryRun`, for a run that this start retries or replaces.
 
     A copy joins the run that the first command began: for a user's request the policy does not
@@ -157,7 +157,7 @@ class SkipStep(Command):
 class Pause(Command):
     """Let a run's owner begin nothing more. A ``request`` does so once.
 
-    ``separate`` keeps the pause apart from the run's wait in a queue (`raftoral.machines.queued`).
+    ``separate`` keeps the pause apart from the run's wait in a queue (`raftoral.machines.queued_runs`).
     """
 
     tag = "pause"
@@ -830,7 +830,7 @@ class AddToken(Command):
 
 @command
 class Revoke(Command):
-    """Accept a token or a certificate no more; see `raftoral.machines.access`."""
+    """Accept a token or a certificate no more; see `raftoral.machines.tokens`."""
 
     tag = "revoke"
     id: str
@@ -839,7 +839,7 @@ class Revoke(Command):
 
 @command
 class CountRuns(Command):
-    """Count up to ``limit`` more runs by workflow; see `raftoral.machines.counting`."""
+    """Count up to ``limit`` more runs by workflow; see `raftoral.machines.counters`."""
 
     tag = "count"
     limit: int
@@ -847,7 +847,7 @@ class CountRuns(Command):
 
 @command
 class KeepOwners(Command):
-    """From now on keep which nodes owned each run; see `raftoral.machines.trail`."""
+    """From now on keep which nodes owned each run; see `raftoral.machines.audit`."""
 
     tag = "owners"
 
@@ -871,7 +871,7 @@ class UseCodec(Command):
 
 @command
 class ReportKeys(Command):
-    """The ``ids`` in the key file of a node, in its order; see `raftoral.machines.keys`. It sets a state."""
+    """The ``ids`` in the key file of a node, in its order; see `raftoral.machines.encryption_keys`. It sets a state."""
 
     tag = "keys"
     node: NodeId

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import ReleaseTooOld, UsageError
 from raftoral.kv import Overlay
 from raftoral.machines import (
+    audit,
     callbacks,
     commands,
     generations,
-    layout,
+    keyspace,
     lifecycle,
     listing,
     mail,
@@ -24,12 +25,12 @@ from raftoral.machines import (
     queues,
     retention,
     runs,
-    scheduled,
+    scheduled_runs,
     schedules,
     settling,
-    trail,
 )
 from raftoral.machines.base import Unreadable
+from raftoral.machines.context import Refused, Step
 from raftoral.machines.events import (
     Answered,
     Event,
@@ -47,7 +48,6 @@ from raftoral.machines.events import (
     Signalled,
     Warned,
 )
-from raftoral.machines.step import Refused, Step
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from raftoral.ids import Index, Millis
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Result
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
 
 __all__ = [
     "Answered",
@@ -90,7 +90,7 @@ class Execution:
         in the order in which they happened.
         """
         now = max(at, runs.clock(txn))
-        txn.put(layout.CLOCK, now.to_bytes(8, "big"))
+        txn.put(keyspace.CLOCK, now.to_bytes(8, "big"))
         step = Step(txn, index, now)
         return _apply(step, command, depth=0), step.events
 
@@ -129,7 +129,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
     commands.Backfill: schedules.backfill,
     commands.ScheduledEnded: schedules.run_ended,
     commands.ScheduledLive: schedules.run_live,
-    commands.ReportEnd: scheduled.report_end,
+    commands.ReportEnd: scheduled_runs.report_end,
     commands.NotBegun: schedules.not_begun,
     commands.PutQueue: queues.put,
     commands.AskPermits: queues.ask,
@@ -139,7 +139,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
     commands.HandOver: owners.hand_over,
     commands.Migrate: owners.migrate,
     commands.CountRuns: listing.count_more,
-    commands.KeepOwners: trail.keep_owners,
+    commands.KeepOwners: audit.keep_owners,
     commands.OwnSlots: owners.own_slots,
 }
 
@@ -192,7 +192,7 @@ def _by(step: Step, command: commands.By) -> Result:
         asked = commands.decode(command.command)
         if run_id := getattr(asked, "run_id", ""):
             what = f"{asked.tag} {getattr(asked, 'name', '')}".strip()
-            trail.note_action(step, run_id, command.who, what)
+            audit.note_action(step, run_id, command.who, what)
     return result
 
 

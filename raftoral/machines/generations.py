@@ -14,28 +14,27 @@ from raftoral.codec import bare, pack
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import NOBODY, Epoch, Millis, Position
 from raftoral.machines import (
-    again,
     callbacks,
     children,
-    cutting,
-    layout,
+    event_state,
+    keyspace,
     mail,
     outbox,
     owners,
-    queued,
-    removed,
+    purged_runs,
+    queued_runs,
     retention,
     runs,
-    scheduled,
+    scheduled_runs,
     search,
     starting,
-    tracking,
 )
 from raftoral.machines.commands import RESUME, RESUME_ANEW
+from raftoral.machines.context import Refused, check_slot, found
 from raftoral.machines.events import Regenerated
+from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import COMPLETED, NEVER, RUNNING, Run
 from raftoral.machines.starting import check_room, does_same, in_queue, taken
-from raftoral.machines.step import Refused, check_slot, found
 from raftoral.replay import history
 from raftoral.replay.history import (
     CancelRequested,
@@ -51,7 +50,7 @@ if TYPE_CHECKING:
 
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
     from raftoral.replay.history import ContinuedAsNew, Event
 
 FORK_BYTES_MAX: Final = 384 * 1024
@@ -70,7 +69,7 @@ def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     rules = max(started.rules, starting.checked_rules(rules))
     children.leave_all(step, run)
     clear(step, run)
-    layout.clear(step.txn, layout.again_key(run.id, ""))
+    keyspace.clear(step.txn, keyspace.again_key(run.id, ""))
     parent = children.parent_of(run.parent)
     begun = run._replace(
         generation=run.generation + 1,
@@ -101,7 +100,7 @@ def clear(step: Step, run: Run) -> None:
     """Remove what was kept because of a run's history; not its mailboxes."""
     search.clear(step.txn, run)
     for section in (b"t/", b"k/", b"p/"):
-        layout.clear(step.txn, layout.run_prefix(run.id) + section)
+        keyspace.clear(step.txn, keyspace.run_prefix(run.id) + section)
 
 
 def store(
@@ -157,7 +156,7 @@ def start(step: Step, command: commands.StartRun) -> Result:
             _go_on(step, known, renewed=command.policy == RESUME_ANEW, thorough=command.thorough)
     result = starting.start(step, command)
     if command.thorough and known is not None and not known.live and result[1] == "started":
-        scheduled.announce(step, known)
+        scheduled_runs.announce(step, known)
     return result
 
 
@@ -169,16 +168,16 @@ def _go_on(step: Step, run: Run, *, renewed: bool, thorough: bool) -> Run:
     check_room(step.txn)
     old = [history.decode(data) for data in runs.history(step.txn, run.id)]
     times = runs.times(step.txn, run.id)
-    cut = cutting.for_retry(old, thorough=thorough)
+    cut = truncation.for_retry(old, thorough=thorough)
     for event in map(old.__getitem__, cut.dropped):
         if isinstance(event, SignalReceived | UpdateAnswered):
             mail.put_back(step.txn, run.id, event)
     events = [old[position] for position in cut.kept]
     dropped = map(old.__getitem__, cut.dropped)
-    again.remember(step, run, dropped, cut.undone, cut.handled, renewed=renewed)
-    again.keep_parts(step, run, old, events, cut.undone)
+    reuse.remember(step, run, dropped, cut.undone, cut.handled, renewed=renewed)
+    reuse.keep_parts(step, run, old, events, cut.undone)
     if renewed:
-        again.renew_keys(step, run, events)
+        reuse.renew_keys(step, run, events)
     clear(step, run)
     outbox.drop(step.txn, run.untold)
     begun = run._replace(
@@ -191,12 +190,12 @@ def _go_on(step: Step, run: Run, *, renewed: bool, thorough: bool) -> Run:
     begun = owners.housed(step, begun)
     if begun.queue:
         begun = in_queue(step, begun, *begun.queue[1:])
-    for opening in cutting.open_steps(events).values():
+    for opening in truncation.open_steps(events).values():
         if isinstance(opening, ChildRequested):
             children.ask(step, begun, opening)  # It was closed when the run ended.
     kept = [times[position] for position in cut.kept]
     if thorough:
-        scheduled.announce(step, begun)
+        scheduled_runs.announce(step, begun)
         if not cut.takes_back:
             _renew_limits(step, events, kept)
     rebuild(step, begun, events)
@@ -204,15 +203,15 @@ def _go_on(step: Step, run: Run, *, renewed: bool, thorough: bool) -> Run:
         events.append(history.CompensationsRetried())
         kept.append(step.now)
     if begun.queue:
-        events.append(history.Paused(queued.reason_of(begun)))
+        events.append(history.Paused(queued_runs.reason_of(begun)))
         kept.append(step.now)
     return store(step, run, begun, events, kept)
 
 
 def _renew_limits(step: Step, events: list[Event], times: list[Millis]) -> None:
     """Start the time limits of open steps again, by changing a history that is about to be stored."""
-    waiting = cutting.open_steps(events)
-    is_needed, renewed_at = cutting.has_open_timer(events), 0
+    waiting = truncation.open_steps(events)
+    is_needed, renewed_at = truncation.has_open_timer(events), 0
     for at, event in reversed([*enumerate(events)]):
         if isinstance(event, history.LimitsRenewed):
             renewed_at = max(renewed_at, times[at])
@@ -231,11 +230,11 @@ def rebuild(step: Step, run: Run, events: Sequence[Event]) -> None:
     for event in events:
         match event:
             case history.CellSet():
-                tracking.cell_set(step, run, event)
+                event_state.cell_set(step, run, event)
             case history.TimerStarted():
-                tracking.timer_set(step, run, event)
+                event_state.timer_set(step, run, event)
             case history.TimerFired(path) | history.SignalReceived(path):
-                tracking.timer_over(step.txn, run, path)
+                event_state.timer_over(step.txn, run, path)
             case history.CallbackOpened():
                 callbacks.note_opened(step, run, event)
             case history.CallbackEnded():
@@ -263,9 +262,9 @@ def adopt(step: Step, command: commands.Adopt) -> Result:
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(bare(pack(started.input, floats=True))).digest()
-    gone = removed.find(step.txn, command.run_id)
+    gone = purged_runs.find(step.txn, command.run_id)
     if gone is not None:
-        work = removed.work_of(command.name, input_hash)
+        work = purged_runs.work_of(command.name, input_hash)
         raise taken(command.run_id, gone, same=gone.work == work)
     retention.check_cleared(step.txn, command.run_id)
     run = Run(
@@ -328,7 +327,7 @@ def _prefix(command: commands.Adopt) -> list[Event]:
         )
     if events[0].name != command.name:
         raise UsageError(f"those are events of workflow {events[0].name}, not {command.name}")
-    for path, opening in cutting.open_steps(events).items():
+    for path, opening in truncation.open_steps(events).items():
         what = "child" if isinstance(opening, ChildRequested) else "callback"
         raise UsageError(
             f"{what} `{path}` is open there, and it belongs to run {command.source_id}; fork before "

@@ -8,11 +8,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeVar
 
 from raftoral.errors import CorruptionError, UsageError
-from raftoral.machines import children, commands, cutting, layout, queued, repeats, restored, runs
+from raftoral.machines import (
+    children,
+    commands,
+    deduplication,
+    keyspace,
+    queued_runs,
+    restored_runs,
+    runs,
+)
+from raftoral.machines.appends import arrive, finish
+from raftoral.machines.context import Refused, canonical, found
 from raftoral.machines.events import Parked
-from raftoral.machines.growing import arrive, finish
+from raftoral.machines.retry import truncation
 from raftoral.machines.runs import PARKED, PAUSED, RUNNING, TERMINATED
-from raftoral.machines.step import Refused, canonical, found
 from raftoral.replay import history
 from raftoral.replay.effects.sagas import UNDO
 
@@ -21,8 +30,8 @@ if TYPE_CHECKING:
 
     from raftoral.ids import NodeId
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.values import Value
 
 C = TypeVar(
@@ -62,7 +71,7 @@ def _cancel(step: Step, run: Run, command: commands.Cancel) -> Result:
         return ["ok", "asked"]
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
-    if queued.waits(run):
+    if queued_runs.waits(run):
         _release(step, _unparked(step, run))  # Else it could only end once it is its turn.
         run = found(step, run.id)
     arrive(step, run, without_fault(step, run)._replace(cancel_asked=True), event)
@@ -124,7 +133,7 @@ def _skip(step: Step, run: Run, command: commands.SkipStep) -> Result:
     done = path.removeprefix(UNDO)
     if not any(isinstance(event, history.ActivityEnded) and event.path == done for event in events):
         raise UsageError(f"run {run.id} has not done a step `{done}`, so there is nothing to skip")
-    if done in cutting.compensated(events):
+    if done in truncation.compensated(events):
         raise UsageError(
             f"run {run.id} does not try `{path}` any more, so there is nothing to skip"
         )
@@ -140,12 +149,12 @@ def pause(step: Step, command: commands.Pause) -> Result:
 def _pause(step: Step, run: Run, command: commands.Pause) -> Result:
     check_live(run)
     separate = command.separate and bool(run.queue)
-    withdraws = separate and queued.waits(run)
+    withdraws = separate and queued_runs.waits(run)
     if run.paused is not None and not withdraws:
         return ["ok", PAUSED]
     reason = check_reason(command.reason)
     if withdraws:
-        queued.leave(step, run)
+        queued_runs.leave(step, run)
     _hold(step, run, run._replace(user_paused=separate, needs_permit=withdraws), reason)
     return ["ok", PAUSED]
 
@@ -171,14 +180,14 @@ def resume(step: Step, command: commands.Resume) -> Result:
 
 def _resume(step: Step, run: Run, _command: commands.Resume) -> Result:
     check_live(run)
-    if queued.is_withdrawn(run) and not run.cancel_asked:
-        place = queued.ask(step, run, *run.queue[1:]).queue
+    if queued_runs.is_withdrawn(run) and not run.cancel_asked:
+        place = queued_runs.ask(step, run, *run.queue[1:]).queue
         run = _unparked(step, run)
-        _hold(step, run, run._replace(queue=place, user_paused=False), queued.reason_of(run))
-        return ["ok", status_of(run.owner, queued.reason_of(run))]
+        _hold(step, run, run._replace(queue=place, user_paused=False), queued_runs.reason_of(run))
+        return ["ok", status_of(run.owner, queued_runs.reason_of(run))]
     return [
         "ok",
-        _release(step, _unparked(step, run, confirm=restored.is_confirmed_by_resume(run))),
+        _release(step, _unparked(step, run, confirm=restored_runs.is_confirmed_by_resume(run))),
     ]
 
 
@@ -210,18 +219,18 @@ def _release(step: Step, run: Run) -> str:
 def grant(step: Step, command: commands.Grant) -> Result:
     """Start a run that waits for this permit; return a permit that its run no longer wants."""
     run = found(step, command.run_id)
-    if not run.live or queued.is_withdrawn(run) or run.queue[:1] != (command.session,):
+    if not run.live or queued_runs.is_withdrawn(run) or run.queue[:1] != (command.session,):
         # A late copy of the request may have arrived after the run gave up its place.
-        queued.leave(step, run, command.session)
+        queued_runs.leave(step, run, command.session)
         return ["ok", "returned"]
-    return ["ok", _release(step, run) if queued.waits(run) else run.status]
+    return ["ok", _release(step, run) if queued_runs.waits(run) else run.status]
 
 
 def _asked(step: Step, command: C, change: Callable[[Step, Run, C], Result]) -> Result:
     """Change a run as a user asks, the same request once."""
     run = found(step, command.run_id)
-    key = layout.requests_key(run.id)
-    return repeats.once(step, key, command.request, lambda: change(step, run, command))
+    key = keyspace.requests_key(run.id)
+    return deduplication.once(step, key, command.request, lambda: change(step, run, command))
 
 
 def child_done(step: Step, command: commands.ChildEnded) -> Result:

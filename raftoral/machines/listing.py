@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import bare
 from raftoral.ids import Millis, RunId
-from raftoral.machines import counting, layout, outbox, runs, search
+from raftoral.machines import counters, keyspace, outbox, runs, search
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
     from raftoral.machines.commands import CountRuns
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
 
 class Range(NamedTuple):
@@ -69,12 +69,12 @@ class Filter:
         for path, data in sorted(self.cells.items()):
             return search.facet(path, data)
         if self.status is not None and self.status != runs.COMPLETED:
-            return layout.facet("status", self.status)
+            return keyspace.facet("status", self.status)
         if self.name is not None:
-            return layout.facet("name", self.name)
+            return keyspace.facet("name", self.name)
         if self.status is not None:
-            return layout.facet("status", self.status)
-        return layout.EVERYTHING
+            return keyspace.facet("status", self.status)
+        return keyspace.EVERYTHING
 
     def range(self) -> Range:
         """Return the narrowest range that holds all wanted runs."""
@@ -97,18 +97,18 @@ def newest_first(
 
 def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) -> Iterator[Run]:
     """Yield the runs of a range, as `newest_first` does."""
-    prefix = layout.LISTS + wanted.facet
+    prefix = keyspace.LISTS + wanted.facet
     start = b""
     if before is not None:
-        start = prefix + layout.u64(before[0]) + before[1].encode()
+        start = prefix + keyspace.u64(before[0]) + before[1].encode()
     if wanted.started_before is not None:
         # The first key of that moment sorts before every run that started then.
-        last = prefix + layout.u64(wanted.started_before)
+        last = prefix + keyspace.u64(wanted.started_before)
         start = min(start or last, last)
     for key, _ in reader.scan(prefix, start, reverse=True):
-        if before is not None and key == prefix + layout.u64(before[0]) + before[1].encode():
+        if before is not None and key == prefix + keyspace.u64(before[0]) + before[1].encode():
             continue
-        started = layout.number_of(key[len(prefix) : len(prefix) + 8])
+        started = keyspace.number_of(key[len(prefix) : len(prefix) + 8])
         if wanted.started_from is not None and started < wanted.started_from:
             return
         run = runs.find(reader, RunId(key[len(prefix) + 8 :].decode()))
@@ -134,22 +134,22 @@ def counts(reader: Reader) -> Counts:
     """Return the numbers of a group, each read from one key."""
 
     def of(what: str) -> int:
-        return layout.number_of(reader.get(layout.count_key(what)))
+        return keyspace.number_of(reader.get(keyspace.count_key(what)))
 
     by_status = {each: of(each) for each in (*runs.LIVE, *runs.ENDED)}
     return Counts(by_status, outbox.count(reader), of("schedules"))
 
 
 def count_more(step: Step, command: CountRuns) -> Result:
-    """Count the next runs behind the cursor; see `raftoral.machines.counting`."""
-    txn, prefix = step.txn, layout.LISTS + layout.EVERYTHING
-    cursor = txn.get(counting.CURSOR) or prefix
-    if cursor != counting.ALL:
+    """Count the next runs behind the cursor; see `raftoral.machines.counters`."""
+    txn, prefix = step.txn, keyspace.LISTS + keyspace.EVERYTHING
+    cursor = txn.get(counters.CURSOR) or prefix
+    if cursor != counters.ALL:
         limit = max(1, min(command.limit, 10_000))
         keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
-        txn.put(counting.CURSOR, keys[-1] if len(keys) == limit else counting.ALL)
+        txn.put(counters.CURSOR, keys[-1] if len(keys) == limit else counters.ALL)
         for key in keys:
             run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
             assert run is not None, "an index names a run that is not there"
-            counting.add(txn, run, 1)
+            counters.add(txn, run, 1)
     return ["ok"]

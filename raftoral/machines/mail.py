@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import bare, pack, pack_record, unpack, unpack_record
 from raftoral.errors import UsageError
-from raftoral.machines import layout, runs
+from raftoral.machines import keyspace, runs
+from raftoral.machines.context import Refused, canonical, check_sealed, found
 from raftoral.machines.events import Answered, Signalled, Warned
-from raftoral.machines.step import Refused, canonical, check_sealed, found
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.replay.history import UpdateAnswered
     from raftoral.values import Value
 
@@ -42,15 +42,15 @@ class _Kind:
 
     def seen_key(self, run_id: RunId, mail_id: str) -> bytes:
         """Return the key that remembers an id."""
-        return layout.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
+        return keyspace.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
 
     def mail_key(self, run_id: RunId, name: str, number: int) -> bytes:
         """Return the key of one that waits."""
-        return runs.mailbox_prefix(run_id, name, self.box) + layout.u64(number)
+        return runs.mailbox_prefix(run_id, name, self.box) + keyspace.u64(number)
 
     def count_key(self, run_id: RunId, name: str) -> bytes:
         """Return the key of how many a mailbox ever got."""
-        return layout.run_prefix(run_id) + b"f/" + self.box + b"/" + name.encode()
+        return keyspace.run_prefix(run_id) + b"f/" + self.box + b"/" + name.encode()
 
 
 SIGNAL: Final = _Kind("signal", b"m", b"i")
@@ -89,14 +89,14 @@ def _deliver(step: Step, run: Run, kind: _Kind, name: str, mail_id: str, payload
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
     check_sealed(run, canonical(payload, f"the payload of a {kind.noun}"))
     count_key = kind.count_key(run.id, name)
-    number = layout.number_of(step.txn.get(count_key))
+    number = keyspace.number_of(step.txn.get(count_key))
     if number - _oldest_number(step.txn, run.id, kind, name, number) >= MAILBOX_MAX:
         raise Refused(
             "limit_exceeded",
             f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} {kind.noun}s that it has "
             "not taken; wait until it takes some",
         )
-    step.txn.put(count_key, layout.u64(number + 1))
+    step.txn.put(count_key, keyspace.u64(number + 1))
     step.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
     step.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
     step.events.append(Signalled(run.id, name))
@@ -105,7 +105,7 @@ def _deliver(step: Step, run: Run, kind: _Kind, name: str, mail_id: str, payload
 def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:
     """Return the number of the oldest that waits; ``end`` if none does. They have no gaps."""
     for key, _ in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
-        return layout.number_of(key[-8:])
+        return keyspace.number_of(key[-8:])
     return end
 
 
@@ -189,7 +189,7 @@ class Aside(NamedTuple):
 
 
 def _aside_prefix(run_id: RunId) -> bytes:
-    return layout.run_prefix(run_id) + b"x/"
+    return keyspace.run_prefix(run_id) + b"x/"
 
 
 def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:

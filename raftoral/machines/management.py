@@ -31,7 +31,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST
 from raftoral.ids import MANAGEMENT, NOBODY, SLOTS, GroupId, Index, Millis, NodeId
-from raftoral.machines import access, commands, keys
+from raftoral.machines import commands, encryption_keys, tokens
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
 from raftoral.registry.canary import Outcomes
@@ -394,7 +394,7 @@ class Management:
                     catalog.enact(txn, name, version, now)
                     return ["ok"], ()
                 case commands.AddToken() as token:
-                    access.add(txn, now, token)
+                    tokens.add(txn, now, token)
                     return ["ok"], ()
                 case commands.UseCodec(mark):
                     if codec_mark(txn) not in (b"", mark):
@@ -403,10 +403,10 @@ class Management:
                     txn.put(CODEC, mark)
                     return ["ok"], ()
                 case commands.ReportKeys() as report:
-                    keys.report(txn, report, _ids(txn, b"n/"))
+                    encryption_keys.report(txn, report, _ids(txn, b"n/"))
                     return ["ok"], ()
                 case commands.Revoke() as revoked:
-                    access.revoke(txn, revoked)
+                    tokens.revoke(txn, revoked)
                     return ["ok"], ()
                 case commands.Legacy(inner) if stored := txn.get(FORMAT):
                     # Under the first format, group 0 applies commands as a8fbda7 did.

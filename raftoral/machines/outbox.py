@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
-from raftoral.machines import commands, layout, runs
+from raftoral.machines import commands, keyspace, runs
+from raftoral.machines.context import Refused, Step
 from raftoral.machines.events import OutboxGrew
-from raftoral.machines.step import Refused, Step
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -89,22 +89,22 @@ def _decode(data: bytes) -> Message:
 # ------------------------------------------------------------------ the sender's side
 def post(step: Step, message: Message) -> int:
     """Add a message and return its number, which is never 0."""
-    number = layout.number_of(step.txn.get(layout.LAST_MESSAGE)) + 1
-    step.txn.put(layout.LAST_MESSAGE, layout.u64(number))
-    step.txn.put(layout.message_key(number), encode(message))
-    layout.add(step.txn, "outbox", 1)
+    number = keyspace.number_of(step.txn.get(keyspace.LAST_MESSAGE)) + 1
+    step.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(number))
+    step.txn.put(keyspace.message_key(number), encode(message))
+    keyspace.add(step.txn, "outbox", 1)
     step.events.append(OutboxGrew(number))
     return number
 
 
 def drop(txn: Transaction, number: int) -> Message | None:
     """Remove a message and return it; None if it is not there any more."""
-    key = layout.message_key(number)
+    key = keyspace.message_key(number)
     data = txn.get(key)
     if data is None:
         return None
     txn.delete(key)
-    layout.add(txn, "outbox", -1)
+    keyspace.add(txn, "outbox", -1)
     return _decode(data)
 
 
@@ -119,7 +119,7 @@ def check_room(reader: Reader) -> None:
 
 def close(step: Step, number: int, run_id: RunId, how: str) -> None:
     """Cancel or terminate a run that message ``number`` begins, but not before it was begun."""
-    key = layout.message_key(number)
+    key = keyspace.message_key(number)
     data = step.txn.get(key)
     if data is None:
         _post_close(step, run_id, how)
@@ -157,38 +157,38 @@ def done(step: Step, command: commands.OutboxDone) -> list[Any]:
 
 def find(reader: Reader, number: int) -> Message | None:
     """Return a message that waits; None if it does not any more."""
-    data = reader.get(layout.message_key(number))
+    data = reader.get(keyspace.message_key(number))
     return None if data is None else _decode(data)
 
 
 def _asked_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
     """Return whether the parent of a run left it, was retried, and has asked for it again."""
     asker, _, path, *_ = unpack_record(parent)
-    child = reader.get(layout.child_key(asker, path))
+    child = reader.get(keyspace.child_key(asker, path))
     return child is not None and bool(unpack_record(child)[0] == run_id)
 
 
 def messages(reader: Reader, start: int = 0) -> Iterator[tuple[int, Message]]:
     """Yield the messages that wait and their numbers, the oldest first, from ``start`` on."""
-    for key, data in reader.scan(layout.MESSAGES, layout.message_key(start)):
-        yield layout.number_of(key[2:]), _decode(data)
+    for key, data in reader.scan(keyspace.MESSAGES, keyspace.message_key(start)):
+        yield keyspace.number_of(key[2:]), _decode(data)
 
 
 def low(reader: Reader) -> int:
     """Return the number of the oldest message that waits, or else of the next one there will be."""
-    for key, _ in reader.scan(layout.MESSAGES):
-        return layout.number_of(key[2:])
+    for key, _ in reader.scan(keyspace.MESSAGES):
+        return keyspace.number_of(key[2:])
     return last(reader) + 1
 
 
 def last(reader: Reader) -> int:
     """Return the number of the newest message that there ever was; 0 if there was none."""
-    return layout.number_of(reader.get(layout.LAST_MESSAGE))
+    return keyspace.number_of(reader.get(keyspace.LAST_MESSAGE))
 
 
 def count(reader: Reader) -> int:
     """Return how many messages wait."""
-    return layout.number_of(reader.get(layout.count_key("outbox")))
+    return keyspace.number_of(reader.get(keyspace.count_key("outbox")))
 
 
 # ------------------------------------------------------------------ the receiver's side
@@ -196,7 +196,7 @@ def take(step: Step, group: int, number: int, low: int) -> bool:
     """Return whether to handle message ``number`` of ``group``: it may be the first copy."""
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")
-    if number < layout.number_of(step.txn.get(layout.expected_key(group))):
+    if number < keyspace.number_of(step.txn.get(keyspace.expected_key(group))):
         return False
     pass_to(step, group, low)
     return True
@@ -210,26 +210,26 @@ def passed(step: Step, command: commands.Passed) -> list[Any]:
 
 def pass_to(step: Step, group: int, low: int) -> None:
     """Note that nothing of ``group`` below ``low`` comes any more, and let go of what it began."""
-    key = layout.expected_key(group)
-    if low > layout.number_of(step.txn.get(key)):
-        step.txn.put(key, layout.u64(low))
+    key = keyspace.expected_key(group)
+    if low > keyspace.number_of(step.txn.get(key)):
+        step.txn.put(key, keyspace.u64(low))
     _let_go(step, group)
 
 
 def let_go(step: Step) -> None:
     """Let go of more of what messages began that cannot come again; some of it may be left over."""
-    for group in [layout.number_of(key[2:]) for key, _ in step.txn.scan(layout.EXPECTED)]:
+    for group in [keyspace.number_of(key[2:]) for key, _ in step.txn.scan(keyspace.EXPECTED)]:
         _let_go(step, group)
 
 
 def _let_go(step: Step, group: int) -> None:
-    expected = layout.number_of(step.txn.get(layout.expected_key(group)))
-    end = layout.began_key(group, expected, "")
-    began = islice(step.txn.scan(layout.began_prefix(group)), RELEASED_AT_ONCE)
+    expected = keyspace.number_of(step.txn.get(keyspace.expected_key(group)))
+    end = keyspace.began_key(group, expected, "")
+    began = islice(step.txn.scan(keyspace.began_prefix(group)), RELEASED_AT_ONCE)
     for key in [key for key, _ in began if key < end]:
         step.txn.delete(key)
         run = runs.find(step.txn, RunId(key[18:].decode()))
-        if run is not None and run.origin == (group, layout.number_of(key[10:18])):
+        if run is not None and run.origin == (group, keyspace.number_of(key[10:18])):
             runs.put(step.txn, run._replace(origin=()), run)
 
 
@@ -239,6 +239,6 @@ def begun(step: Step, run: Run) -> Run:
         return run
     if run.origin:
         group, number = run.origin
-        step.txn.delete(layout.began_key(group, number, run.id))
-    step.txn.put(layout.began_key(*step.origin, run.id), b"")
+        step.txn.delete(keyspace.began_key(group, number, run.id))
+    step.txn.put(keyspace.began_key(*step.origin, run.id), b"")
     return run._replace(origin=step.origin)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import NOBODY, SLOTS, Epoch, Millis, NodeId
-from raftoral.machines import layout, runs
+from raftoral.machines import keyspace, runs
 from raftoral.machines.events import OwnerChanged, Regenerated
 from raftoral.machines.lifecycle import status_of, without_fault
 from raftoral.machines.placement import home_of
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
 NOBODY_YET: Final = "no member of the group is up yet"
 
@@ -51,12 +51,12 @@ def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
 
 def is_stopping(reader: Reader, node: NodeId) -> bool:
     """Return whether a member stops or leaves on purpose."""
-    return reader.get(layout.stopping_key(node)) is not None
+    return reader.get(keyspace.stopping_key(node)) is not None
 
 
 def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
     """Return the last starts of a member: the index of its entry, when, and True after a planned stop."""
-    data = reader.get(layout.starts_key(node))
+    data = reader.get(keyspace.starts_key(node))
     return [] if data is None else unpack_record(data)
 
 
@@ -81,9 +81,9 @@ def publish(step: Step, command: commands.Publish) -> Result:
         if stopping or (command.stopped and command.stopped == former):
             start.append(True)
         starts = [*_starts(step.txn, command.node), start][-LOSSES_KEPT:]
-        step.txn.put(layout.starts_key(command.node), pack_record(starts))
+        step.txn.put(keyspace.starts_key(command.node), pack_record(starts))
     if stopping:
-        step.txn.delete(layout.stopping_key(command.node))
+        step.txn.delete(keyspace.stopping_key(command.node))
     known[command.node] = (command.incarnation, True)
     _store_members(step.txn, known)
     _store_lacking(step.txn, [each for each in _lacking(step.txn) if each[0] != command.node])
@@ -106,7 +106,7 @@ def take_over(step: Step, command: commands.TakeOver) -> Result:
         known[command.lost] = (incarnation, False)
         _store_members(step.txn, known)
         if command.planned:
-            step.txn.put(layout.stopping_key(command.lost), b"")
+            step.txn.put(keyspace.stopping_key(command.lost), b"")
     # The proposer's list may be old; a run that goes to a member that is down would rest there.
     heirs = [node for node in command.members if known.get(node, ("", False))[1]]
     moved = list(islice(runs.owned_ids(step.txn, command.lost), command.limit))
@@ -179,15 +179,15 @@ def chosen(reader: Reader, command: commands.StartRun) -> NodeId:
 
 def _lacking(reader: Reader) -> list[list[Any]]:
     """Return which nodes said that they lack the code of which version."""
-    data = reader.get(layout.LACKING)
+    data = reader.get(keyspace.LACKING)
     return [] if data is None else unpack_record(data)
 
 
 def _store_lacking(txn: Transaction, lacking: list[list[Any]]) -> None:
     if lacking:
-        txn.put(layout.LACKING, pack_record(lacking))
+        txn.put(keyspace.LACKING, pack_record(lacking))
     else:
-        txn.delete(layout.LACKING)
+        txn.delete(keyspace.LACKING)
 
 
 def housed(step: Step, run: Run) -> Run:

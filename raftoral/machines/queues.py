@@ -5,7 +5,7 @@ begins a call; it keeps the permit while the call runs, and gives it back. The r
 permits are held than the limits allow; who waits gets one in the order of priority, then of age; a permit
 ends only when its node gives it back, or with the node's *session*.
 
-A run that waits before it begins has a permit too, until it ends (`raftoral.machines.queued`).
+A run that waits before it begins has a permit too, until it ends (`raftoral.machines.queued_runs`).
 
 A session is what one process of a node has asked for. It ends when a later process of that node says so,
 or when the leader has heard nothing of it for `LAPSED_S`. By then the node has stopped its calls: it does so
@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Millis, NodeId, RunId
-from raftoral.machines import layout, outbox
+from raftoral.machines import keyspace, outbox
 from raftoral.machines.commands import Resume
+from raftoral.machines.context import check_slot
+from raftoral.machines.deduplication import once
 from raftoral.machines.events import Permitted, QueuesUsed
-from raftoral.machines.repeats import once
-from raftoral.machines.step import check_slot
 from raftoral.replay.effects import check_key
 from raftoral.replay.effects.queues import NO_LIMIT, Limits
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
 
 LEASE_S: Final = 8.0
 """How long a node may use its permits after it sent a turn that was answered."""
@@ -169,7 +169,7 @@ def _enter(
     if priority > 255 or any(step.txn.get(each + call) for each in (_WAITING, _HELD)):
         raise UsageError("a priority is a small number, and each call of a session has its own")
     lane = blake2b(key.encode(), digest_size=_LANE_BYTES).digest() if key else _NO_KEY
-    order = bytes([priority]) + layout.u64(since) + call
+    order = bytes([priority]) + keyspace.u64(since) + call
     step.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
     step.txn.put(_of(b"w", queue) + lane + order, b"")
     known = find(step.txn, queue) or Queue(queue)
@@ -223,7 +223,7 @@ def _grant(step: Step, names: Iterable[str]) -> None:
             limits = queue.limits
             assert limits is not None, "a queue without limits grants nothing"
             if limits.rate < NO_LIMIT:
-                step.txn.put(_begin_key(queue, limits.rate), layout.u64(step.now))
+                step.txn.put(_begin_key(queue, limits.rate), keyspace.u64(step.now))
             step.txn.delete(_of(b"w", name) + lane + order)
             queue = queue._replace(
                 held=queue.held + 1, waiting=queue.waiting - 1, begun=queue.begun + 1
@@ -233,7 +233,7 @@ def _grant(step: Step, names: Iterable[str]) -> None:
             call = order[9:]
             step.txn.delete(_WAITING + call)
             step.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
-            _tell(step, call[:-9].decode(), layout.number_of(call[-8:]))
+            _tell(step, call[:-9].decode(), keyspace.number_of(call[-8:]))
 
 
 def _tell(step: Step, name: str, number: int) -> None:
@@ -254,7 +254,7 @@ def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | No
     if limits.rate < NO_LIMIT:
         # As many calls ago: the time must be over since then.
         begun = reader.get(_begin_key(queue, limits.rate))
-        if begun is not None and layout.number_of(begun) + limits.per > now:
+        if begun is not None and keyspace.number_of(begun) + limits.per > now:
             return None
     prefix = _of(b"r", queue.name)
     for key, lane in reader.scan(prefix):
@@ -291,11 +291,11 @@ def _keep_begins(step: Step, queue: Queue) -> Queue:
     """Return the queue with the newest begins where its rate, which may be another now, looks for them."""
     prefix = _of(b"b", queue.name)
     begins = sorted(data for _, data in step.txn.scan(prefix))
-    layout.clear(step.txn, prefix)
+    keyspace.clear(step.txn, prefix)
     rate = 0 if queue.limits is None or queue.limits.rate == NO_LIMIT else queue.limits.rate
     kept = begins[-rate:] if rate else []
     for number, begun in enumerate(kept):
-        step.txn.put(prefix + layout.u64(number), begun)
+        step.txn.put(prefix + keyspace.u64(number), begun)
     return queue._replace(begun=len(kept))
 
 
@@ -351,15 +351,15 @@ def _session_key(name: str) -> bytes:
 
 def _begin_key(queue: Queue, rate: int) -> bytes:
     """Return where the begin of the next call goes: in place of the one that is ``rate`` calls older."""
-    return _of(b"b", queue.name) + layout.u64(queue.begun % rate)
+    return _of(b"b", queue.name) + keyspace.u64(queue.begun % rate)
 
 
 def _call(session: str, number: int) -> bytes:
-    return session.encode() + b"/" + layout.u64(number)
+    return session.encode() + b"/" + keyspace.u64(number)
 
 
 def _numbers(reader: Reader, prefix: bytes, session: str) -> list[int]:
-    return [layout.number_of(key[-8:]) for key, _ in reader.scan(prefix + _call(session, 0)[:-8])]
+    return [keyspace.number_of(key[-8:]) for key, _ in reader.scan(prefix + _call(session, 0)[:-8])]
 
 
 def _queue(name: str, data: bytes) -> Queue:

@@ -10,15 +10,15 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import Millis, RunId
-from raftoral.machines import layout, outbox, removed, runs, search
+from raftoral.machines import keyspace, outbox, purged_runs, runs, search
+from raftoral.machines.context import Refused
 from raftoral.machines.events import Forgotten
-from raftoral.machines.step import Refused
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
 
 AGEING_MAX: Final = 60_000
 """How much older a group gets between two `Forget`, at most. Leaders propose one every ten seconds,
@@ -28,31 +28,31 @@ so that a clock that is set forward by a week makes the group a minute older.
 
 def age(step: Step) -> Millis:
     """Return how old the group is now, in milliseconds."""
-    stored = step.txn.get(layout.AGE) or bytes(16)
-    then, at = layout.number_of(stored[:8]), layout.number_of(stored[8:])
+    stored = step.txn.get(keyspace.AGE) or bytes(16)
+    then, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
     return Millis(then + min(step.now - at, AGEING_MAX))
 
 
 def waits(reader: Reader) -> bool:
     """Return whether anything is kept only until its time is over; else a `Forget` does nothing."""
-    kept = (layout.REMOVABLE, layout.FREE_IDS, layout.BEGAN, layout.MIGRATED)
-    return reader.get(layout.LEFT_OVER) is not None or any(
+    kept = (keyspace.REMOVABLE, keyspace.FREE_IDS, keyspace.BEGAN, keyspace.MIGRATED)
+    return reader.get(keyspace.LEFT_OVER) is not None or any(
         any(True for _ in reader.scan(prefix)) for prefix in kept
     )
 
 
 def lacks_settings(reader: Reader) -> bool:
     """Return whether migrated runs wait for `retain`. No `Forget` may be proposed before."""
-    return any(True for _ in reader.scan(layout.MIGRATED))
+    return any(True for _ in reader.scan(keyspace.MIGRATED))
 
 
 def retain(step: Step, command: commands.Retain) -> Result:
     """Give some migrated runs their retention, which a8fbda7 kept in the settings of its nodes."""
     txn = step.txn
-    keys = [key for key, _ in islice(txn.scan(layout.MIGRATED), command.limit)]
+    keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
     for key in keys:
         txn.delete(key)
-        run = runs.find(txn, RunId(key[len(layout.MIGRATED) :].decode()))
+        run = runs.find(txn, RunId(key[len(keyspace.MIGRATED) :].decode()))
         if run is None:
             continue
         kept = command.retention
@@ -71,18 +71,18 @@ def forget(step: Step, command: commands.Forget) -> Result:
     """
     outbox.let_go(step)
     now = age(step)
-    step.txn.put(layout.AGE, layout.u64(now) + layout.u64(step.now))
+    step.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(step.now))
     left = command.limit
-    begun = step.txn.get(layout.LEFT_OVER)
+    begun = step.txn.get(keyspace.LEFT_OVER)
     if begun is not None:
         left -= _clear(step.txn, begun, left)
     due = takewhile(lambda each: each[0] <= now, islice(runs.removable(step.txn), max(left, 0)))
     for at, generation, run_id in list(due):
         if left <= 0:
             break
-        step.txn.delete(layout.removable_key(at, generation, run_id))
+        step.txn.delete(keyspace.removable_key(at, generation, run_id))
         left -= _remove(step, run_id, generation, left)
-    left -= removed.free_old(step.txn, now, max(left, 0))
+    left -= purged_runs.free_old(step.txn, now, max(left, 0))
     return ["ok", command.limit - left]
 
 
@@ -91,12 +91,12 @@ def _remove(step: Step, run_id: RunId, generation: int, limit: int) -> int:
     run = runs.find(step.txn, run_id)
     assert run is not None, "an index names a run that is not there"
     if run.generation != generation:
-        return 1 + _clear(step.txn, layout.history_prefix(run_id, generation), limit - 1)
+        return 1 + _clear(step.txn, keyspace.history_prefix(run_id, generation), limit - 1)
     search.clear(step.txn, run)
     runs.remove(step.txn, run)
-    removed.remember(step.txn, run)
+    purged_runs.remember(step.txn, run)
     step.events.append(Forgotten(run_id))
-    return 1 + _clear(step.txn, layout.run_prefix(run_id), limit - 1)
+    return 1 + _clear(step.txn, keyspace.run_prefix(run_id), limit - 1)
 
 
 def _clear(txn: Transaction, prefix: bytes, limit: int) -> int:
@@ -105,13 +105,13 @@ def _clear(txn: Transaction, prefix: bytes, limit: int) -> int:
     for key in keys:
         txn.delete(key)
     if len(keys) < limit:
-        txn.delete(layout.LEFT_OVER)
+        txn.delete(keyspace.LEFT_OVER)
     else:
-        txn.put(layout.LEFT_OVER, prefix)
+        txn.put(keyspace.LEFT_OVER, prefix)
     return len(keys)
 
 
 def check_cleared(reader: Reader, run_id: RunId) -> None:
     """Refuse, for now, to begin a run while one of the same id is being removed."""
-    if reader.get(layout.LEFT_OVER) == layout.run_prefix(run_id):
+    if reader.get(keyspace.LEFT_OVER) == keyspace.run_prefix(run_id):
         raise Refused("unavailable", f"an old run {run_id} is being removed just now; try again")

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, trimmed, unpack, unpack_record, unpack_tuple
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import counting, layout, trail
+from raftoral.machines import audit, counters, keyspace
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
-from raftoral.machines.layout import MEMBERS, SLOT_MAP, STAMP_BYTES
+from raftoral.machines.keyspace import MEMBERS, SLOT_MAP, STAMP_BYTES
 from raftoral.replay.history import chained
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class Run(NamedTuple):
     keys: int = 0
     """The generation that idempotency keys and the ids of children hold: a retry keeps it."""
     queue: tuple[Any, ...] = ()
-    """Its place in a queue: session, queue, key and priority; see `raftoral.machines.queued`."""
+    """Its place in a queue: session, queue, key and priority; see `raftoral.machines.queued_runs`."""
     newest: bool = False
     """Whether its owner has to choose its version: it began anew, and its code asked for the newest."""
     encrypted: bool = False
@@ -145,11 +145,11 @@ class Run(NamedTuple):
     planned: tuple[Millis, ...] = ()
     """Those of its ``losses`` that were no crashes; `raftoral.machines.owners.planned_losses` knows of all."""
     user_paused: bool = False
-    """Whether ``paused`` is a user's pause of a run that has a queue; see `raftoral.machines.queued`."""
+    """Whether ``paused`` is a user's pause of a run that has a queue; see `raftoral.machines.queued_runs`."""
     needs_permit: bool = False
     """Whether it was paused while it waited in its queue, and has not been granted a permit since."""
     restored: bool = False
-    """Whether the end of its history may be lost; see `raftoral.machines.restored`."""
+    """Whether the end of its history may be lost; see `raftoral.machines.restored_runs`."""
 
     @property
     def live(self) -> bool:
@@ -158,7 +158,7 @@ class Run(NamedTuple):
 
     @property
     def retried(self) -> bool:
-        """Return whether this generation comes from a retry, so that `raftoral.machines.again` may know its steps."""
+        """Return whether this generation comes from a retry, so that `raftoral.machines.retry.reuse` may know its steps."""
         return self.keys != self.generation
 
     @property
@@ -196,19 +196,23 @@ def _decode(run_id: RunId, data: bytes) -> Run:
 def _indexes(run: Run) -> list[bytes]:
     """Return the index entries that a run in this state has."""
     tail = run.id.encode()
-    facets = (layout.EVERYTHING, layout.facet("status", run.status), layout.facet("name", run.name))
-    keys = [layout.list_key(each, run.started_at, run.id) for each in facets]
+    facets = (
+        keyspace.EVERYTHING,
+        keyspace.facet("status", run.status),
+        keyspace.facet("name", run.name),
+    )
+    keys = [keyspace.list_key(each, run.started_at, run.id) for each in facets]
     if run.live:
-        keys += [layout.LIVE + tail, layout.owner_prefix(run.owner) + tail]
+        keys += [keyspace.LIVE + tail, keyspace.owner_prefix(run.owner) + tail]
         if run.status == PARKED:
-            keys.append(layout.PARKED_RUNS + tail)
+            keys.append(keyspace.PARKED_RUNS + tail)
     elif not run.held:
         keys.append(_removable_key(run, run.ended_age))
     return keys
 
 
 def _removable_key(run: Run, ended_age: Millis) -> bytes:
-    return layout.removable_key(ended_age + run.retention, run.generation, run.id)
+    return keyspace.removable_key(ended_age + run.retention, run.generation, run.id)
 
 
 def keep_generation(txn: Transaction, run: Run, ended_age: Millis) -> None:
@@ -221,20 +225,20 @@ _counted: Final = attrgetter("status", "name", "version", "started_at", "reason"
 
 def put(txn: Transaction, new: Run, old: Run | None) -> None:
     """Store ``new`` in place of ``old`` and keep the indexes and counts in step."""
-    txn.put(layout.record_key(new.id), new.encode())
+    txn.put(keyspace.record_key(new.id), new.encode())
     if old is None or _counted(old) != _counted(new):
         if old is not None:
-            counting.add(txn, old, -1)
-        counting.add(txn, new, 1)
+            counters.add(txn, old, -1)
+        counters.add(txn, new, 1)
     if old is not None:
         if old.owner != new.owner or old.generation != new.generation:
-            trail.note_owner(txn, new, old)
+            audit.note_owner(txn, new, old)
         if old.status == new.status and old.owner == new.owner and old.held == new.held:
             return
         if old.status != new.status:
-            layout.add(txn, old.status, -1)
+            keyspace.add(txn, old.status, -1)
     if old is None or old.status != new.status:
-        layout.add(txn, new.status, 1)
+        keyspace.add(txn, new.status, 1)
     before = set() if old is None else set(_indexes(old))
     after = set(_indexes(new))
     for key in sorted(before - after):
@@ -252,7 +256,7 @@ def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> R
     chain = chained(run.chain if run.length else b"", events)
     length: int = run.length
     for data in events:
-        txn.put(layout.event_key(run.id, run.generation, length), stamp + data)
+        txn.put(keyspace.event_key(run.id, run.generation, length), stamp + data)
         size += len(data)
         length += 1
     fields: list[Any] = [*run]  # `_replace` looks up each of forty names.
@@ -274,7 +278,7 @@ def _remember(key: bytes, data: bytes, run: Run) -> None:
 def extend(txn: Transaction, found: Run, events: Sequence[bytes], at: Millis) -> Run:
     """Do `append` and `put` for a run as `find` returned it. No index changes."""
     run = append(txn, found, events, at)
-    key, data = layout.record_key(run.id), run.encode()
+    key, data = keyspace.record_key(run.id), run.encode()
     txn.put(key, data)
     _remember(key, data, run)
     return run
@@ -282,9 +286,9 @@ def extend(txn: Transaction, found: Run, events: Sequence[bytes], at: Millis) ->
 
 def remove(txn: Transaction, run: Run) -> None:
     """Remove a run's record and indexes; its sections, and `search.clear` before, are for the caller."""
-    txn.delete(layout.record_key(run.id))
-    layout.add(txn, run.status, -1)
-    counting.add(txn, run, -1)
+    txn.delete(keyspace.record_key(run.id))
+    keyspace.add(txn, run.status, -1)
+    counters.add(txn, run, -1)
     for key in _indexes(run):
         txn.delete(key)
 
@@ -292,7 +296,7 @@ def remove(txn: Transaction, run: Run) -> None:
 # ------------------------------------------------------------------ reading
 def find(reader: Reader, run_id: RunId) -> Run | None:
     """Return the record of a run, or None."""
-    key = layout.record_key(run_id)
+    key = keyspace.record_key(run_id)
     data = reader.get(key)
     if data is None:
         return None
@@ -323,7 +327,7 @@ def beside(reader: Reader, run: Run) -> list[bytes]:
     """Return the events that stand beside the history of a run: the newest of its open steps."""
     if not run.beside:
         return []
-    stored = reader.scan(layout.attempts_key(run.id, ""))
+    stored = reader.scan(keyspace.attempts_key(run.id, ""))
     return [event for _, data in stored for event in unpack_record(data)]
 
 
@@ -338,7 +342,7 @@ def times(
 def page(reader: Reader, run: Run, start: int, limit: int) -> tuple[list[bytes], list[int]]:
     """Return up to ``limit`` events of a run from position ``start`` on, and when each was settled."""
     stored = [*islice(_stored(reader, run.id, start, run.generation), limit)]
-    stamps = [layout.number_of(data[:STAMP_BYTES]) for data in stored]
+    stamps = [keyspace.number_of(data[:STAMP_BYTES]) for data in stored]
     return [data[STAMP_BYTES:] for data in stored], stamps
 
 
@@ -348,30 +352,30 @@ def _stored(reader: Reader, run_id: RunId, start: int, generation: int | None) -
         if run is None:
             return
         generation = run.generation
-    prefix = layout.history_prefix(run_id, generation)
-    if reader.get(layout.LEFT_OVER) == prefix:
+    prefix = keyspace.history_prefix(run_id, generation)
+    if reader.get(keyspace.LEFT_OVER) == prefix:
         return  # What is left of it is no history.
-    for _, data in reader.scan(prefix, prefix + layout.u64(start)):
+    for _, data in reader.scan(prefix, prefix + keyspace.u64(start)):
         yield data
 
 
 def oldest_generation(reader: Reader, run: Run) -> int:
     """Return the first generation of a run whose history is there; so are those behind it."""
-    prefix = layout.run_prefix(run.id) + b"h/"
+    prefix = keyspace.run_prefix(run.id) + b"h/"
     for key, _ in reader.scan(prefix):
-        return layout.number_of(key[len(prefix) : len(prefix) + 8])
+        return keyspace.number_of(key[len(prefix) : len(prefix) + 8])
     raise CorruptionError(f"run {run.id} has lost its history")
 
 
 def settled_at(reader: Reader, run: Run, position: Position) -> Millis:
     """Return when one event of a run was settled; when the run started if there is no such event."""
-    data = reader.get(layout.event_key(run.id, run.generation, position))
+    data = reader.get(keyspace.event_key(run.id, run.generation, position))
     return run.started_at if data is None else Millis(int.from_bytes(data[:STAMP_BYTES], "big"))
 
 
 def event(reader: Reader, run: Run, position: int) -> bytes:
     """Return one event of a run."""
-    data = reader.get(layout.event_key(run.id, run.generation, position))
+    data = reader.get(keyspace.event_key(run.id, run.generation, position))
     if data is None:
         raise CorruptionError(f"run {run.id} has lost event {position}")
     return data[STAMP_BYTES:]
@@ -384,7 +388,7 @@ def last_event(reader: Reader, run: Run) -> bytes:
 
 def mailbox_prefix(run_id: RunId, name: str, kind: bytes = b"m") -> bytes:
     """Return the prefix of a mailbox: kind ``m`` of signals, ``u`` of updates."""
-    return layout.run_prefix(run_id) + kind + b"/" + name.encode() + b"/"
+    return keyspace.run_prefix(run_id) + kind + b"/" + name.encode() + b"/"
 
 
 def oldest_mail(
@@ -404,7 +408,7 @@ def oldest_update(reader: Reader, run_id: RunId, name: str) -> tuple[str, Value]
 
 def last_ids(reader: Reader, beginning: str) -> Iterator[RunId]:
     """Yield the ids with that beginning, in falling order and without those of children."""
-    prefix, start = layout.run_prefix(beginning)[:-1], b""
+    prefix, start = keyspace.run_prefix(beginning)[:-1], b""
     while found := next(reader.scan(prefix, start, reverse=True), None):
         run_id, is_child, _ = found[0].split(b"/")[1].partition(b"\x01")
         if not is_child:
@@ -414,39 +418,39 @@ def last_ids(reader: Reader, beginning: str) -> Iterator[RunId]:
 
 def live_ids(reader: Reader) -> Iterator[RunId]:
     """Yield the ids of the runs that have not ended."""
-    for key, _ in reader.scan(layout.LIVE):
+    for key, _ in reader.scan(keyspace.LIVE):
         yield RunId(key[2:].decode())
 
 
 def live_owners(reader: Reader) -> Iterator[tuple[RunId, NodeId]]:
     """Yield the ids of the runs that have not ended, each with its owner."""
-    for key, _ in reader.scan(layout.OWNERS):
+    for key, _ in reader.scan(keyspace.OWNERS):
         yield RunId(key[7:].decode()), NodeId(int.from_bytes(key[2:6], "big"))
 
 
 def owned_ids(reader: Reader, node: NodeId) -> Iterator[RunId]:
     """Yield the ids of the live runs that ``node`` owns."""
-    prefix = layout.owner_prefix(node)
+    prefix = keyspace.owner_prefix(node)
     for key, _ in reader.scan(prefix):
         yield RunId(key[len(prefix) :].decode())
 
 
 def parked_ids(reader: Reader) -> Iterator[RunId]:
     """Yield the ids of the parked runs."""
-    for key, _ in reader.scan(layout.PARKED_RUNS):
+    for key, _ in reader.scan(keyspace.PARKED_RUNS):
         yield RunId(key[2:].decode())
 
 
 def removable(reader: Reader) -> Iterator[tuple[Millis, int, RunId]]:
     """Yield at which age of the group each history is removed that may be: generation and run."""
-    for key, _ in reader.scan(layout.REMOVABLE):
-        due, generation = layout.number_of(key[2:10]), layout.number_of(key[10:18])
+    for key, _ in reader.scan(keyspace.REMOVABLE):
+        due, generation = keyspace.number_of(key[2:10]), keyspace.number_of(key[10:18])
         yield Millis(due), generation, RunId(key[18:].decode())
 
 
 def clock(reader: Reader) -> Millis:
     """Return the stamp of the newest entry applied; 0 before the first."""
-    return Millis(layout.number_of(reader.get(layout.CLOCK)))
+    return Millis(keyspace.number_of(reader.get(keyspace.CLOCK)))
 
 
 def members(reader: Reader) -> dict[NodeId, tuple[str, bool]]:

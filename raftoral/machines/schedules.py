@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import Sealed, bare, pack_record, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import commands, layout, outbox, restored, runs, scheduled
+from raftoral.machines import commands, keyspace, outbox, restored_runs, runs, scheduled_runs
 from raftoral.machines.children import Parent, parent_of
+from raftoral.machines.context import Refused, canonical, check_slot
+from raftoral.machines.deduplication import once
 from raftoral.machines.events import ScheduleChanged
 from raftoral.machines.lifecycle import check_reason
 from raftoral.machines.outbox import Begin
-from raftoral.machines.repeats import once
 from raftoral.machines.runs import NEVER
-from raftoral.machines.step import Refused, canonical, check_slot
 from raftoral.replay.history import DUE_MAX
 from raftoral.values import instant_of
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
 
 SCHEDULES_MAX: Final = 10_000
 ID_LENGTH_MAX: Final = 170
@@ -151,7 +151,7 @@ def put(step: Step, command: commands.PutSchedule) -> Result:
             + f", so nothing was put in place of revision {command.instead_of}; look at it first",
         )
     new = known or Schedule(command.schedule, b"", Index(0), NEVER)
-    if known is None and layout.add(step.txn, "schedules", 1) > SCHEDULES_MAX:
+    if known is None and keyspace.add(step.txn, "schedules", 1) > SCHEDULES_MAX:
         raise LimitExceeded(f"the group has {SCHEDULES_MAX:,} schedules, its bound; drop some")
     new = replace(
         new, spec=command.spec, revision=step.index, next_at=_bounded(spec, command.next_at)
@@ -174,7 +174,7 @@ def pause(step: Step, command: commands.PauseSchedule) -> Result:
             _store(step, replace(new, paused=reason, waiting=NEVER, missed=[]), known)
         return ["ok", "paused"]
 
-    return once(step, layout.schedule_requests_key(known.id), command.request, change)
+    return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
 
 
 def resume(step: Step, command: commands.ResumeSchedule) -> Result:
@@ -187,7 +187,7 @@ def resume(step: Step, command: commands.ResumeSchedule) -> Result:
             _store(step, replace(known, paused=None, next_at=next_at), known)
         return ["ok", "resumed"]
 
-    return once(step, layout.schedule_requests_key(known.id), command.request, change)
+    return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
 
 
 def drop(step: Step, command: commands.DropSchedule) -> Result:
@@ -197,12 +197,12 @@ def drop(step: Step, command: commands.DropSchedule) -> Result:
         return ["ok", "absent"]
     if command.revision not in (0, known.revision):
         raise _changed(known)
-    step.txn.delete(layout.schedule_key(known.id))
-    step.txn.delete(layout.schedule_requests_key(known.id))
-    layout.clear(step.txn, layout.scheduled_key(known.id, ""))
+    step.txn.delete(keyspace.schedule_key(known.id))
+    step.txn.delete(keyspace.schedule_requests_key(known.id))
+    keyspace.clear(step.txn, keyspace.scheduled_key(known.id, ""))
     if known.due is not None:
-        step.txn.delete(layout.due_key(known.due, known.id))
-    layout.add(step.txn, "schedules", -1)
+        step.txn.delete(keyspace.due_key(known.due, known.id))
+    keyspace.add(step.txn, "schedules", -1)
     step.events.append(ScheduleChanged(known.id))
     return ["ok", "dropped"]
 
@@ -240,9 +240,9 @@ def _track(step: Step, schedule: Schedule, run_id: str, begun: int = 0) -> None:
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
         raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
     if run_id != schedule.current:
-        scheduled.add(step, schedule.id, RunId(run_id), begun)
+        scheduled_runs.add(step, schedule.id, RunId(run_id), begun)
     elif not begun:
-        scheduled.ask(step, schedule.id, RunId(run_id))  # Another run may have its id by now.
+        scheduled_runs.ask(step, schedule.id, RunId(run_id))  # Another run may have its id by now.
 
 
 # ------------------------------------------------------------------ what the leader and runs report
@@ -284,7 +284,7 @@ def run_ended(step: Step, command: commands.ScheduledEnded) -> Result:
     known = find(step.txn, command.schedule)
     if known is None:
         return ["ok", "dropped"]
-    was_tracked = scheduled.remove(step, known.id, command.run_id)
+    was_tracked = scheduled_runs.remove(step, known.id, command.run_id)
     if not known.current or known.current != command.run_id:
         if not was_tracked:
             return ["ok", "dropped"]
@@ -307,7 +307,7 @@ def _begin_next(step: Step, schedule: Schedule) -> Schedule:
 
 
 def _is_busy(step: Step, schedule: Schedule) -> bool:
-    return bool(schedule.current or scheduled.first(step.txn, schedule.id))
+    return bool(schedule.current or scheduled_runs.first(step.txn, schedule.id))
 
 
 def not_begun(step: Step, command: commands.NotBegun) -> Result:
@@ -333,7 +333,7 @@ def _begin_or_wait(step: Step, schedule: Schedule, at: Millis) -> Schedule:
         waits = not schedule.waiting and (overlap == BUFFER_ONE or schedule.missed)
         return replace(schedule, waiting=at) if waits else _left_out(schedule)
     how = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
-    scheduled.close_all(step, schedule.id, how)
+    scheduled_runs.close_all(step, schedule.id, how)
     if schedule.waiting:
         return replace(_left_out(schedule), waiting=at)
     if schedule.current:
@@ -359,7 +359,7 @@ def _post_start(
     run_id = run_id_of(schedule.id, at)
     parent = Parent(schedule.id, 0, "", awaited, step.index)
     begin = Begin(run_id, parent.encode(), spec.name, spec.version, spec.input)
-    lost = restored.may_have_fired(step.txn, at, buffered=buffered)
+    lost = restored_runs.may_have_fired(step.txn, at, buffered=buffered)
     return run_id, outbox.post(step, replace(begin, restored=lost))
 
 
@@ -371,7 +371,7 @@ def _begin(step: Step, schedule: Schedule, at: Millis, *, awaited: bool) -> Sche
 
 def ask_again(step: Step, schedule: Schedule) -> None:
     """Post the start of the run that a schedule waits for once more, if it was dealt with."""
-    scheduled.ask_again(step, schedule.id)
+    scheduled_runs.ask_again(step, schedule.id)
     if schedule.current and outbox.find(step.txn, schedule.begun) is None:
         spec = schedule.plan
         parent = Parent(schedule.id, 0, "", awaited=True, asked=step.index).encode()
@@ -430,10 +430,10 @@ def _store(step: Step, new: Schedule, old: Schedule | None) -> None:
     before, after = None if old is None else old.due, new.due
     if before != after:
         if before is not None:
-            step.txn.delete(layout.due_key(before, new.id))
+            step.txn.delete(keyspace.due_key(before, new.id))
         if after is not None:
-            step.txn.put(layout.due_key(after, new.id), b"")
-    step.txn.put(layout.schedule_key(new.id), pack_record(astuple(new)[1:]))
+            step.txn.put(keyspace.due_key(after, new.id), b"")
+    step.txn.put(keyspace.schedule_key(new.id), pack_record(astuple(new)[1:]))
     step.events.append(ScheduleChanged(new.id))
 
 
@@ -457,18 +457,18 @@ def _found(reader: Reader, schedule: str) -> Schedule:
 
 def find(reader: Reader, schedule: str) -> Schedule | None:
     """Return a schedule, or None."""
-    data = reader.get(layout.schedule_key(schedule))
+    data = reader.get(keyspace.schedule_key(schedule))
     return None if data is None else _decode(schedule, data)
 
 
 def by_id(reader: Reader, after: str = "") -> Iterator[Schedule]:
     """Yield the schedules of the group behind ``after``, by id."""
-    start = layout.schedule_key(after) + b"\0" if after else b""
-    for key, data in reader.scan(layout.SCHEDULES, start):
-        yield _decode(key[len(layout.SCHEDULES) :].decode(), data)
+    start = keyspace.schedule_key(after) + b"\0" if after else b""
+    for key, data in reader.scan(keyspace.SCHEDULES, start):
+        yield _decode(key[len(keyspace.SCHEDULES) :].decode(), data)
 
 
 def by_due(reader: Reader) -> Iterator[tuple[Millis, str]]:
     """Yield when each schedule fires next and its id, the earliest first."""
-    for key, _ in reader.scan(layout.DUE):
-        yield Millis(layout.number_of(key[2:10])), key[10:].decode()
+    for key, _ in reader.scan(keyspace.DUE):
+        yield Millis(keyspace.number_of(key[2:10])), key[10:].decode()

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import bare, pack, untagged
 from raftoral.errors import LimitExceeded, UsageError
-from raftoral.machines import layout
+from raftoral.machines import keyspace
 from raftoral.machines.events import Warned
 from raftoral.replay.history import EVENT_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.values import Value
 
 CELLS_MAX: Final = 16
@@ -47,7 +47,7 @@ def put(step: Step, run: Run, path: str, value: Value) -> None:
         )
         step.events.append(Warned(run.id, text))
         return
-    step.txn.put(layout.cell_key(run.id, path), data)
+    step.txn.put(keyspace.cell_key(run.id, path), data)
     step.txn.put(_list_key(run, path, data), b"")
 
 
@@ -58,7 +58,7 @@ def clear(txn: Transaction, run: Run) -> None:
 
 
 def _drop(txn: Transaction, run: Run, path: str) -> None:
-    key = layout.cell_key(run.id, path)
+    key = keyspace.cell_key(run.id, path)
     data = txn.get(key)
     if data is not None:
         txn.delete(key)
@@ -67,16 +67,16 @@ def _drop(txn: Transaction, run: Run, path: str) -> None:
 
 def facet(path: str, data: bytes) -> bytes:
     """Return the facet of runs whose cell ``path`` has these canonical bytes."""
-    return layout.facet("cell", path, bare(data))
+    return keyspace.facet("cell", path, bare(data))
 
 
 def _list_key(run: Run, path: str, data: bytes) -> bytes:
-    return layout.list_key(facet(path, data), run.started_at, run.id)
+    return keyspace.list_key(facet(path, data), run.started_at, run.id)
 
 
 def cells(reader: Reader, run: Run) -> dict[str, bytes]:
     """Return the packed values of a run's cells that are searched, by path."""
     if not run.search:
         return {}
-    prefix = layout.cell_key(run.id, "")
+    prefix = keyspace.cell_key(run.id, "")
     return {key[len(prefix) :].decode(): data for key, data in reader.scan(prefix)}

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import CorruptionError, UsageError
-from raftoral.machines import callbacks, children, generations, mail, runs, tracking
+from raftoral.machines import callbacks, children, event_state, generations, mail, runs
+from raftoral.machines.appends import ended, finish, grow, is_short, too_long
 from raftoral.machines.events import Settled
-from raftoral.machines.growing import ended, finish, grow, is_short, too_long
 from raftoral.replay import history
 from raftoral.replay.history import ActivityEnded, RunEnded
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from raftoral.machines import commands
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
 
 def settle(step: Step, command: commands.Settle) -> Result:
@@ -86,14 +86,14 @@ _LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
 
 # ------------------------------------------------------------------ one event
 def _timer_fired(step: Step, run: Run, event: history.TimerFired) -> Run:
-    tracking.check_fired(step, run, event.path)
-    tracking.timer_over(step.txn, run, event.path)
+    event_state.check_fired(step, run, event.path)
+    event_state.timer_over(step.txn, run, event.path)
     return run
 
 
 def _taken(step: Step, run: Run, event: history.SignalReceived) -> Run:
     mail.take(step, run, event)
-    tracking.timer_over(step.txn, run, event.path)
+    event_state.timer_over(step.txn, run, event.path)
     return run
 
 
@@ -128,11 +128,11 @@ def _never(_step: Step, _run: Run, event: history.Event) -> Run:
 
 
 _TAKE: Final[dict[type[history.Event], Callable[[Step, Run, Any], Run]]] = {
-    history.AttemptFailed: tracking.attempt_failed,
-    history.HeartbeatNoted: tracking.heartbeat_noted,
-    history.ActivityEnded: tracking.attempt_over,
-    history.CellSet: tracking.cell_set,
-    history.TimerStarted: tracking.timer_set,
+    history.AttemptFailed: event_state.attempt_failed,
+    history.HeartbeatNoted: event_state.heartbeat_noted,
+    history.ActivityEnded: event_state.attempt_over,
+    history.CellSet: event_state.cell_set,
+    history.TimerStarted: event_state.timer_set,
     history.TimerFired: _timer_fired,
     history.SignalReceived: _taken,
     history.UpdateAnswered: _updated,

@@ -14,23 +14,23 @@ from raftoral.errors import UsageError
 from raftoral.ids import Epoch, Position
 from raftoral.machines import (
     children,
-    layout,
+    keyspace,
     outbox,
     owners,
-    queued,
-    removed,
+    purged_runs,
+    queued_runs,
     retention,
     runs,
     search,
 )
 from raftoral.machines.children import parent_of
 from raftoral.machines.commands import POLICIES, REJECT, RESUME, RESUME_ANEW, RETRY_FAILED
+from raftoral.machines.context import Refused, check_slot, value_of
+from raftoral.machines.deduplication import check_request
 from raftoral.machines.events import RunCreated
 from raftoral.machines.lifecycle import status_of
 from raftoral.machines.owners import NOBODY_YET
-from raftoral.machines.repeats import check_request
 from raftoral.machines.runs import COMPLETED, Run
-from raftoral.machines.step import Refused, check_slot, value_of
 from raftoral.replay import history
 from raftoral.replay.effects import check_key
 from raftoral.replay.effects.queues import PRIORITY_LAST
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from raftoral.machines import commands
     from raftoral.machines.base import Result
     from raftoral.machines.children import Parent
-    from raftoral.machines.removed import Removed
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
+    from raftoral.machines.purged_runs import Removed
 
 LIVE_RUNS_MAX: Final = 200_000
 
@@ -80,7 +80,7 @@ def start(step: Step, command: commands.StartRun) -> Result:
     events = [event]
     if command.queue:
         run = in_queue(step, run, command.queue, command.key, command.priority)
-        events.append(history.encode(history.Paused(queued.reason_of(run))))
+        events.append(history.encode(history.Paused(queued_runs.reason_of(run))))
     if known is not None:
         _replace(step, known)
     run = runs.append(step.txn, run, events, step.now)
@@ -101,8 +101,8 @@ def in_queue(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
     check_key(queue)
     if not 1 <= priority <= PRIORITY_LAST:
         raise UsageError(f"a priority is from 1 to {PRIORITY_LAST}, not {priority}")
-    run = queued.ask(step, run, queue, key, priority)
-    why = queued.reason_of(run)
+    run = queued_runs.ask(step, run, queue, key, priority)
+    why = queued_runs.reason_of(run)
     status = status_of(run.owner, why)
     return run._replace(paused=why, status=status, reason=why if run.owner else run.reason)
 
@@ -111,7 +111,7 @@ def _replace(step: Step, old: Run) -> None:
     """Remove a run that another one of its id takes the place of, but for its history."""
     search.clear(step.txn, old)
     runs.remove(step.txn, old)
-    layout.clear_beside_history(step.txn, old.id)
+    keyspace.clear_beside_history(step.txn, old.id)
     runs.keep_generation(step.txn, old, old.ended_age)
 
 
@@ -128,14 +128,14 @@ def _check_id(run_id: str, parent: Parent | None) -> None:
 
 def check_room(reader: Reader) -> None:
     """Refuse, for now, to have more live runs than the group can carry."""
-    live = sum(layout.number_of(reader.get(layout.count_key(each))) for each in runs.LIVE)
+    live = sum(keyspace.number_of(reader.get(keyspace.count_key(each))) for each in runs.LIVE)
     if live >= LIVE_RUNS_MAX:
         raise Refused("unavailable", f"the group has {live:,} live runs, its bound; try later")
 
 
 def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
     """Return the refusal of a start under the id of a removed run; ``same``: it is to do the same."""
-    code, message = removed.absence_of(run_id, known)
+    code, message = purged_runs.absence_of(run_id, known)
     anew = "" if known.status == COMPLETED else ", or the policy `retry_failed`"
     advice = f"{message}. Its id stays taken for a while; use another one{anew}"
     return Refused(code if same else "run_conflict", advice)
@@ -144,15 +144,15 @@ def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
 def _next_generation(step: Step, command: commands.StartRun) -> int:
     """Return the generation of a run that replaces none; refuse an id that a removed run has."""
     retention.check_cleared(step.txn, command.run_id)
-    known = removed.find(step.txn, command.run_id)
+    known = purged_runs.find(step.txn, command.run_id)
     if known is None:
         return 0
-    work = removed.work_of(command.name, sha256(bare(command.input)).digest())
-    copy = command.request != "" and known.request == removed.digest(command.request)
+    work = purged_runs.work_of(command.name, sha256(bare(command.input)).digest())
+    copy = command.request != "" and known.request == purged_runs.digest(command.request)
     if copy or command.policy != RETRY_FAILED or known.status == COMPLETED:
         same = copy or (command.policy != REJECT and known.work == work)
         raise taken(command.run_id, known, same=same)
-    removed.free(step.txn, command.run_id, known)
+    purged_runs.free(step.txn, command.run_id, known)
     return known.generation + 1
 
 

@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert
 from raftoral.convert import result_as
 from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
-from raftoral.machines import again, callbacks, owners, queued, restored, runs
+from raftoral.machines import callbacks, owners, queued_runs, restored_runs, runs
 from raftoral.machines.commands import SetAside, Settle
-from raftoral.owner import deciding
-from raftoral.owner.flight import InFlight
+from raftoral.machines.retry import reuse
+from raftoral.owner import decisions
+from raftoral.owner.in_flight import InFlight
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.history import (
     HISTORY_BYTES_MAX,
@@ -39,8 +40,8 @@ from raftoral.replay.history import (
     encode_result,
     is_inside,
 )
-from raftoral.replay.memory import Memory
 from raftoral.replay.packing import is_same_call
+from raftoral.replay.remembered import Memory
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -458,7 +459,7 @@ class RunOwner:
                 if wait.cancelling or wait.effect.options.once:
                     self._todo[path] = None  # It ends without a result.
                 else:
-                    self._answer(path, encode(deciding.cut(wait, self.now())))
+                    self._answer(path, encode(decisions.cut(wait, self.now())))
             case QueueAnswered(path, held):
                 if path in self._permits:
                     self._todo[path] = None
@@ -494,7 +495,7 @@ class RunOwner:
         self._todo[path] = None
         if wait.effect.options.once and not refusal.ran:
             # Its claim is recorded: without this the next owner would take the attempt as made.
-            self._answer(path, encode(deciding.not_made(wait, refusal.reason, self.now())))
+            self._answer(path, encode(decisions.not_made(wait, refusal.reason, self.now())))
 
     def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
         """Return the event of an attempt that ended, also if its outcome only fits without the event."""
@@ -505,10 +506,10 @@ class RunOwner:
         outcome = ended.outcome
         try:
             floats = ended.typed or isinstance(outcome, BaseException)
-            return encode(deciding.attempted(wait, outcome, self), floats=floats)
+            return encode(decisions.attempted(wait, outcome, self), floats=floats)
         except (InvalidInput, LimitExceeded) as unfit:
-            smaller = deciding.unstorable(wait, outcome, unfit)
-            return encode(deciding.attempted(wait, smaller, self))
+            smaller = decisions.unstorable(wait, outcome, unfit)
+            return encode(decisions.attempted(wait, smaller, self))
 
     def look_at_all(self) -> None:
         """Have everything looked at that the run waits for."""
@@ -640,7 +641,7 @@ class RunOwner:
             if replay is not None:
                 replay.changed.clear()  # A new owner looks at everything.
             return NOTHING
-        if self.leaving or queued.lacks_permit(self.run):
+        if self.leaving or queued_runs.lacks_permit(self.run):
             return NOTHING
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
@@ -733,8 +734,8 @@ class RunOwner:
     def _may_repeat(self) -> str:
         """Return why a restored run parks: it is about to start an ``at_most_once`` step. Else an empty text."""
         if self.replay is None:
-            return self.run.fault if restored.is_parked(self.run) else ""
-        if self.run.paused is not None and not restored.is_parked(self.run):
+            return self.run.fault if restored_runs.is_parked(self.run) else ""
+        if self.run.paused is not None and not restored_runs.is_parked(self.run):
             return ""
         for wait in self.replay.waits.values():
             if (
@@ -744,18 +745,18 @@ class RunOwner:
                 and not wait.cancelling
                 and self.answered(wait.path, wait.call) is None
             ):
-                return restored.reason(wait.effect.call.activity, wait.path)
+                return restored_runs.reason(wait.effect.call.activity, wait.path)
         return ""
 
     def _deadly(self, replay: Replay) -> str:
         """Return the step that seems to end one owner after another; empty if there is none."""
-        if len(self._lost_owners()) < deciding.OWNERS_MAX:
+        if len(self._lost_owners()) < decisions.OWNERS_MAX:
             return ""
         waits = [wait for wait in replay.waits.values() if isinstance(wait, ComputeWait)]
         for wait in waits:
             self._count_lost(wait)
         planned = owners.planned_losses(self._around.reader, self.run) if waits else ()
-        reasons = (deciding.deadly(each, self._since(each), planned) for each in waits)
+        reasons = (decisions.deadly(each, self._since(each), planned) for each in waits)
         return next(filter(None, reasons), "")
 
     def _since(self, wait: ComputeWait) -> Millis:
@@ -796,17 +797,17 @@ class RunOwner:
                 found.append(wait)
         return found
 
-    def _decide(self, wait: Wait) -> deciding.Decision:
+    def _decide(self, wait: Wait) -> decisions.Decision:
         if isinstance(wait, ComputeWait):
             if self._losses != ():
                 self._count_lost(wait)
-            return deciding.decide(wait, self)
+            return decisions.decide(wait, self)
         if not isinstance(wait, (UpdateWait, SignalWait)):
-            return deciding.decide(wait, self)
+            return decisions.decide(wait, self)
         with (
             self._around.guarded()
         ):  # Its handler, and what reads its type, is code of the workflow.
-            return deciding.decide(wait, self)
+            return decisions.decide(wait, self)
 
     def _count_lost(self, wait: ComputeWait) -> None:
         """Count the attempts of a step that had no end, because an owner was lost meanwhile."""
@@ -817,7 +818,7 @@ class RunOwner:
             return  # It has only waited in its queue.
         asked = runs.settled_at(self._around.reader, self.run, position)
         since = max(asked, self._may_begin(wait) - UNAWARE_MS)
-        losses = deciding.unless_paused(self._lost_owners(), asked, self._pauses(position))
+        losses = decisions.unless_paused(self._lost_owners(), asked, self._pauses(position))
         lost = tuple(at for at in losses if at >= since)
         if len(self._lost_owners()) < owners.LOSSES_KEPT:
             # Those that were counted before the last failure do not count again.
@@ -851,27 +852,27 @@ class RunOwner:
             return wait.not_before
         return runs.settled_at(self._around.reader, self.run, wait.since)
 
-    def _carry_out(self, wait: Wait, decision: deciding.Decision, todo: _Todo) -> None:
+    def _carry_out(self, wait: Wait, decision: decisions.Decision, todo: _Todo) -> None:
         path = wait.path
         match decision:
-            case deciding.Begin() | deciding.Enqueue() | deciding.Settle(AttemptClaimed()) if (
+            case decisions.Begin() | decisions.Enqueue() | decisions.Settle(AttemptClaimed()) if (
                 self.held and path not in self._claimed
             ) or self._is_unable(wait):
                 pass  # The next owner begins it; but what this one claimed no other may begin.
-            case deciding.Begin():
+            case decisions.Begin():
                 assert isinstance(wait, ComputeWait)
                 self._claimed.pop(path, None)
                 self._attempts[path] = wait
                 todo.begin.append(wait)
                 if decision.until is not None:
                     todo.wake.append((path, decision.until))
-            case deciding.Settle(_, takes=True):
+            case decisions.Settle(_, takes=True):
                 self._takers[path] = None
-            case deciding.Settle(event):
+            case decisions.Settle(event):
                 self._answer_with(wait, event)
                 if isinstance(event, ActivityEnded) and self._let_go(path):
                     todo.drop.append(path)  # Its deadline has passed, or it waits in a queue.
-            case deciding.Enqueue(until):
+            case decisions.Enqueue(until):
                 assert isinstance(wait, ComputeWait)
                 if path not in self._permits:
                     self._permits[path] = False
@@ -879,12 +880,12 @@ class RunOwner:
                     todo.queue.append((wait, since))
                     if until is not None:
                         todo.wake.append((path, until))
-            case deciding.Stop(cut):
+            case decisions.Stop(cut):
                 todo.stop.append((path, cut))
-            case deciding.Later(at):
+            case decisions.Later(at):
                 if at is not None:
                     todo.wake.append((path, at))
-            case deciding.SetAside(signal_id, reason):
+            case decisions.SetAside(signal_id, reason):
                 run = self.run
                 reason = WITHHELD if run.encrypted else reason
                 todo.aside.append(SetAside(run.id, run.epoch, signal_id, reason))
@@ -904,7 +905,7 @@ class RunOwner:
             if wait is None:
                 continue
             decision = self._decide(wait)
-            if isinstance(decision, deciding.Settle) and decision.takes:
+            if isinstance(decision, decisions.Settle) and decision.takes:
                 others, self._unsent = self._unsent, {}
                 self._answer_with(wait, decision.event)
                 self._unsent.update(others)
@@ -1031,7 +1032,7 @@ class RunOwner:
         keys = run.keys
         if run.retried:
             call = self._known_as(path, wait.call, wait)
-            keys = again.keys_of(self._around.reader, run, path, call)
+            keys = reuse.keys_of(self._around.reader, run, path, call)
         return ActivityContext(
             run.id,
             keys,
@@ -1049,7 +1050,7 @@ class RunOwner:
         """Return what the group knows a call by. Its models may have changed before the run was retried."""
         if self.opened is not None:
             return self.opened.call(call)
-        known = again.call_of(self._around.reader, self.run, path)
+        known = reuse.call_of(self._around.reader, self.run, path)
         if (
             known
             and isinstance(wait, ComputeWait)
@@ -1066,7 +1067,7 @@ class RunOwner:
         reader = self._around.reader
         known = {
             part: event
-            for part, event in again.parts_of(reader, self.run, wait.path).items()
+            for part, event in reuse.parts_of(reader, self.run, wait.path).items()
             if not is_inside(part, wait.redo)
         }
         for part, position in wait.parts.items():
@@ -1082,7 +1083,7 @@ class RunOwner:
         call = self._known_as(
             path, call, None if self.replay is None else self.replay.waits.get(path)
         )
-        data = again.answer_of(self._around.reader, self.run, path, call)
+        data = reuse.answer_of(self._around.reader, self.run, path, call)
         if data and self.opened is not None:
             data = self.opened.event(data)
         return decode(data) if data else None
@@ -1112,7 +1113,7 @@ class RunOwner:
         """Return whether its generators may be dropped: it only waits for time or for others."""
         if self.leaving or self._attempts or self._answers or self._flight or self._takers:
             return False
-        if queued.lacks_permit(self.run) or not self.run.owner:
+        if queued_runs.lacks_permit(self.run) or not self.run.owner:
             return True
         if self.replay is None:
             return bool(self.stuck or self.missing)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from raftoral.codec import VALUE_DEPTH_MAX, pack, pack_value, unpack
 from raftoral.errors import InvalidInput, LimitExceeded, UsageError
 from raftoral.replay.history import PARTS_TO_REDO
-from raftoral.replay.memory import Memory
+from raftoral.replay.remembered import Memory
 from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:

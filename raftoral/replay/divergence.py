@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.replay.advancing import Begin
+    from raftoral.replay.scheduler import Begin
 
 AROUND: Final = 3
 """How many rows of the table stand before the divergence, and behind it."""

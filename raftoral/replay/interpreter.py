@@ -27,8 +27,8 @@ from raftoral.codec import bare
 from raftoral.convert import Unreadable
 from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
-from raftoral.replay.advancing import Advancing, Begin, Body, Observer
 from raftoral.replay.context import heartbeat_of
+from raftoral.replay.describe import describe
 from raftoral.replay.effects import Compute, Pending, Sleep, undoing
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.effects.sagas import OUTCOME, PATIENCE, UNDO, Doubt
@@ -75,6 +75,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.packing import UnreadableValue, call_bytes, is_same_call
 from raftoral.replay.rules import for_language, rules_of
+from raftoral.replay.scheduler import Advancing, Begin, Body, Observer
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -88,7 +89,6 @@ from raftoral.replay.waits import (
     describe_waiting,
     is_compensation,
 )
-from raftoral.replay.wording import describe
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:

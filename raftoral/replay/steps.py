@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import NonDeterminismError
+from raftoral.replay.describe import describe_call
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
@@ -60,13 +61,12 @@ from raftoral.replay.waits import (
     UpdateWait,
     Wait,
 )
-from raftoral.replay.wording import describe_call
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.replay.advancing import Begin
+    from raftoral.replay.scheduler import Begin
 
 END: Final = ""
 """The path of the step that ends a run."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, assert_never
 
 from raftoral.ids import Millis, Position
+from raftoral.replay.describe import describe_call
 from raftoral.replay.effects import (
     Callback,
     CallWorkflow,
@@ -22,7 +23,6 @@ from raftoral.replay.effects import (
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import DUE_MAX
 from raftoral.replay.rules import CURRENT, Rules
-from raftoral.replay.wording import describe_call
 from raftoral.values import millis_of, millis_since_epoch
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from raftoral.formats import MIGRATED, OLDEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId
-from raftoral.machines import access, management
+from raftoral.machines import management, tokens
 from raftoral.machines.execution import Execution, Rewritten
 from raftoral.machines.management import Management
 from raftoral.registry.loader import Loader
@@ -491,7 +491,7 @@ class Engine:
 
     def _take_revoked(self) -> None:
         if self._tls is not None:
-            self._tls.revoked |= access.revoked_certificates(self.host.groups[MANAGEMENT].state)
+            self._tls.revoked |= tokens.revoked_certificates(self.host.groups[MANAGEMENT].state)
 
     def _amended(self, definition: Definition) -> None:
         """Let runs go on with corrected code. Running attempts stay, if the old code is kept for them."""

@@ -20,7 +20,7 @@ from raftoral.errors import CorruptionError, NodeStopped, StorageFailed
 from raftoral.formats import MIGRATED, MIGRATED_TO
 from raftoral.groups.group import stamped
 from raftoral.ids import MANAGEMENT, Index
-from raftoral.machines import layout, listing
+from raftoral.machines import keyspace, listing
 from raftoral.machines.commands import Legacy
 from raftoral.machines.legacy import state
 from raftoral.raft.messages import EntryKind
@@ -143,7 +143,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
         size = 0
         for key, value in convert(old.machine):
             new.machine.put(key, value)
-            progress.runs += key.startswith(layout.MIGRATED)
+            progress.runs += key.startswith(keyspace.MIGRATED)
             size += len(value)
             if size >= BATCH_BYTES or len(new.machine.writes) >= BATCH_KEYS:
                 flush()

@@ -11,7 +11,7 @@ from functools import cache, singledispatch
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_type_hints
 
 from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
-from raftoral.machines import queued
+from raftoral.machines import queued_runs
 from raftoral.machines.owners import NOBODY_YET
 from raftoral.runtime.execution.census import SPOTS_MAX
 from raftoral.runtime.marks import Mark, PublicKeys
@@ -112,7 +112,7 @@ def restate(view: Any) -> Any:
 def _run(view: RunView) -> RunView:
     if view.ended:
         return view
-    reason = NOBODY_YET if view.unassigned else view.queue and f"{queued.REASON}{view.queue}"
+    reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
     return replace(view, reason=reason, waiting_for=_waiting_for(view.standing))
 
 

@@ -6,9 +6,9 @@ import json
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.machines import restored
+from raftoral.machines import restored_runs
+from raftoral.replay.describe import fields_text
 from raftoral.replay.text import short
-from raftoral.replay.wording import fields_text
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
@@ -43,7 +43,7 @@ def why(run: RunView, now: int) -> Why:
         return _ended(run, f"{took(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
         return Why("parked", "No node can run it", run.reason, "It goes on by itself once one can.")
-    if run.status == "parked" and run.reason.startswith(restored.REASON):
+    if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":

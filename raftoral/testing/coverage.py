@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Source
     from raftoral.registry.definition import Definition
-    from raftoral.replay.advancing import Begin, Body
     from raftoral.replay.history import RunStarted
+    from raftoral.replay.scheduler import Begin, Body
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from raftoral.errors import NonDeterminismError
 from raftoral.ids import Millis
 from raftoral.lang.primitives import text
+from raftoral.replay.describe import describe
 from raftoral.replay.divergence import compare, explain, render
 from raftoral.replay.effects.sagas import OUTCOME
 from raftoral.replay.history import (
@@ -24,7 +25,6 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.steps import recorded_steps
-from raftoral.replay.wording import describe
 from raftoral.testing.histories import begin_of
 from raftoral.testing.running import RUN, Options, Plan, Tested, plan_of
 from raftoral.testing.trials import run_trial

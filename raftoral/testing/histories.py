@@ -26,9 +26,9 @@ from raftoral.runtime.history.rhx import read_rhx
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
-    from raftoral.replay.advancing import Begin, Body
     from raftoral.replay.effects import Workflow
     from raftoral.replay.history import Event
+    from raftoral.replay.scheduler import Begin, Body
     from raftoral.runtime.views import HistoryView
     from raftoral.security.keys import Codec
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raftoral.owner.deciding import late
+from raftoral.owner.decisions import late
 from raftoral.replay.effects import Span, as_span
 from raftoral.values import millis_of
 

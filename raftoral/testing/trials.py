@@ -22,6 +22,7 @@ from raftoral.lang.ir import FUEL, INPUT, Unit
 from raftoral.lang.primitives import same, text
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.replay.context import current
+from raftoral.replay.describe import error_line
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     CallbackOpened,
@@ -32,7 +33,6 @@ from raftoral.replay.history import (
     RunStarted,
     decode,
 )
-from raftoral.replay.wording import error_line
 from raftoral.testing.mocks import Takes, outcome_of
 from raftoral.testing.world import World
 from raftoral.values import span_of
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raftoral.lang.compile import Compiled, WorkflowUnit
     from raftoral.lang.ir import Node
     from raftoral.lang.source import Span
-    from raftoral.replay.advancing import Begin
+    from raftoral.replay.scheduler import Begin
     from raftoral.runtime.views import HistoryView
     from raftoral.testing.coverage import Coverage
 

@@ -36,8 +36,8 @@ from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import children, commands, events, mail, outbox, runs
 from raftoral.machines.callbacks import token_of
+from raftoral.machines.context import Refused
 from raftoral.machines.execution import Execution
-from raftoral.machines.step import Refused
 from raftoral.owner.core import (
     NOTHING,
     AttemptEnded,
@@ -52,10 +52,11 @@ from raftoral.owner.core import (
     SettlementRefused,
     TimeReached,
 )
-from raftoral.owner.deciding import STOPPED
+from raftoral.owner.decisions import STOPPED
 from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
+from raftoral.replay.describe import last_key
 from raftoral.replay.effects import Span, Workflow, as_span
 from raftoral.replay.failures import as_error, failure_of, outcome_unknown, raised, thrown
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
@@ -63,7 +64,6 @@ from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import ComputeWait, describe_waiting
-from raftoral.replay.wording import last_key
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
 from raftoral.runtime.history.rhx import exported, with_children
@@ -78,13 +78,13 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
-    from raftoral.replay.advancing import Observer
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.effects import Compute
-    from raftoral.replay.memory import Memory
+    from raftoral.replay.remembered import Memory
+    from raftoral.replay.scheduler import Observer
     from raftoral.runtime.views import HistoryView
     from raftoral.values import Value
 

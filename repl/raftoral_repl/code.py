@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from raftoral.lang.inspecting import Typed
     from raftoral.registry.definition import Definition
-    from raftoral.replay.advancing import Begin
     from raftoral.replay.history import Event, RunStarted
+    from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait, Wait
     from raftoral.values import Value
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.ids import Millis, RunId
-from raftoral.owner.deciding import Begin, SetAside, Settle, attempted, decide
+from raftoral.owner.decisions import Begin, SetAside, Settle, attempted, decide
 from raftoral.replay import history as h
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.rules import CURRENT

@@ -1,6 +1,6 @@
 """What would have happened: a history is cut, something is changed, and the run goes on in memory.
 
-The rules of a real owner (`raftoral.owner.deciding`) decide about timers, retries and mail. A recorded answer is used
+The rules of a real owner (`raftoral.owner.decisions`) decide about timers, retries and mail. A recorded answer is used
 again, in its order and at its time, if the code asks for the same thing. Any other step stays open until the user
 answers it. Children run on the same clock. A new run is a fork of a history of one event. No history is ever changed,
 and nothing here can reach a cluster.
@@ -14,7 +14,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftoral.errors import UsageError
-from raftoral.owner.deciding import Later
+from raftoral.owner.decisions import Later
 from raftoral.replay import history as h
 from raftoral.replay.waits import ComputeWait, TimerWait
 from raftoral_repl.continuing import Common, Continuing

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from types import CodeType, FrameType
 
-    from raftoral.replay.advancing import Begin
     from raftoral.replay.effects import Flow
     from raftoral.replay.history import RunStarted
+    from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import UpdateWait, Wait
     from raftoral.values import Value
     from raftoral_repl.code import Listener

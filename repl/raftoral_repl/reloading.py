@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError
-from raftoral.replay.wording import describe
+from raftoral.replay.describe import describe
 from raftoral_repl import words
 from raftoral_repl.breakpoints import is_file, line_of
 from raftoral_repl.continuing import fresh

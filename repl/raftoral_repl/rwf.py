@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from raftoral.lang.check.functions import Compiled
     from raftoral.lang.definitions import Field
     from raftoral.lang.inspecting import Inspector, Typed
-    from raftoral.replay.advancing import Begin
     from raftoral.replay.history import Event, RunStarted
+    from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
     from raftoral_repl.code import Frame, Listener

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError
 from raftoral.replay import history as h
+from raftoral.replay.describe import describe, error_line, last_key, step_name
 from raftoral.replay.failures import as_error
 from raftoral.replay.text import short
-from raftoral.replay.wording import describe, error_line, last_key, step_name
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.census import kind_of
 from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
+from raftoral.replay.describe import error_line
 from raftoral.replay.divergence import explain, render
 from raftoral.replay.failures import as_error, recorded
 from raftoral.replay.history import ChildRequested, RunEnded, take
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
-from raftoral.replay.wording import error_line
 from raftoral_repl.code import BRIEF, Frame
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.registry import definition
+from raftoral.replay.describe import describe
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from raftoral.replay.text import text_of, visible
 from raftoral.replay.waits import ComputeWait, describe_waiting
-from raftoral.replay.wording import describe
 from raftoral.values import format_span, instant_of, span_of
 from raftoral_repl.hints import hint, open_steps
 from raftoral_repl.history import NEXT, steps_of

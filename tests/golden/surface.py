@@ -351,12 +351,23 @@ RECORDS = """
 """
 """Classes whose fields are stored by position, like those of commands and events."""
 
+MOVED = {
+    "machines.access:Token": "machines.tokens:Token",
+    "machines.again:Known": "machines.retry.reuse:Known",
+    "machines.counting:Cause": "machines.counters:Cause",
+    "machines.removed:Removed": "machines.purged_runs:Removed",
+}
+"""The present names of classes that the records of earlier releases list under another one."""
+
 
 def layouts():
     """Return the fields of each stored record in their order; nothing for the unnumbered format, which is migrated."""
     if found("raftoral.formats:NEWEST") is None:
         return {}
-    kinds = {name: found(f"raftoral.{name}") for name in RECORDS.split()}
+    kinds = {
+        name: found(f"raftoral.{MOVED.get(name, name)}") or found(f"raftoral.{name}")
+        for name in RECORDS.split()
+    }
     kinds |= {f"command {kind.tag}": kind for kind in found("raftoral.machines.commands:ALL")}
     kinds |= {f"event {tag}": kind for kind, tag in found("raftoral.replay.history:_TAGS").items()}
     return {name: [*kind.__match_args__] for name, kind in kinds.items() if kind is not None}

@@ -8,8 +8,8 @@ import pytest
 
 from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.lang.compile import queries
+from raftoral.replay.describe import describe
 from raftoral.replay.history import CallbackOpened
-from raftoral.replay.wording import describe
 from raftoral.testing import Takes
 from tests.lang.driving import unit
 from tests.lang.worlds import counted, history, told, world

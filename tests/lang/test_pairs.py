@@ -19,8 +19,8 @@ from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.render import render_all
 from raftoral.registry.definition import rwf_definition
+from raftoral.replay.describe import describe
 from raftoral.replay.history import CallbackOpened, RunStarted
-from raftoral.replay.wording import describe
 from raftoral.testing import Takes, World
 from raftoral.testing.crashing import uncounted
 from tests.lang.pairs import Pair, bad, registry_of

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import children, layout, listing, outbox, queues, runs, search
+from raftoral.machines import children, keyspace, listing, outbox, queues, runs, search
 
 if TYPE_CHECKING:
     from raftoral.kv import MemoryKeyValue
@@ -36,16 +36,16 @@ def check_indexes(state: MemoryKeyValue) -> None:
     statuses: Counter[str] = Counter()
     waiting = dict(outbox.messages(state))
     past: set[tuple[int, RunId]] = set()
-    left_over = state.get(layout.LEFT_OVER)
+    left_over = state.get(keyspace.LEFT_OVER)
     for each in records:
         run = runs.find(state, each)
         assert run is not None
         expected |= set(runs._indexes(run))
         earlier = [n for n in generations(state, each) if n != run.generation]
-        past |= {(n, each) for n in earlier if layout.history_prefix(each, n) != left_over}
+        past |= {(n, each) for n in earlier if keyspace.history_prefix(each, n) != left_over}
         for path, data in search.cells(state, run).items():
             assert path in run.search
-            expected.add(layout.list_key(search.facet(path, data), run.started_at, run.id))
+            expected.add(keyspace.list_key(search.facet(path, data), run.started_at, run.id))
         statuses[run.status] += 1
         assert len(runs.history(state, run.id)) == run.length
         assert sum(map(len, runs.history(state, run.id))) == run.size
@@ -54,23 +54,23 @@ def check_indexes(state: MemoryKeyValue) -> None:
         assert (run.status == runs.PAUSED) <= (run.paused is not None)
         if run.origin:
             group, number = run.origin
-            assert state.get(layout.began_key(group, number, run.id)) is not None
+            assert state.get(keyspace.began_key(group, number, run.id)) is not None
         if run.untold:
             message = waiting[run.untold]
             assert isinstance(message, outbox.Say)
             assert message.about == run.id
         if not run.live:
-            assert not list(state.scan(layout.run_prefix(run.id) + b"t/"))
+            assert not list(state.scan(keyspace.run_prefix(run.id) + b"t/"))
             assert not children.open_children(state, run.id)
             if run.status == runs.COMPLETED:
-                assert not list(state.scan(layout.run_prefix(run.id) + b"m/"))
+                assert not list(state.scan(keyspace.run_prefix(run.id) + b"m/"))
     stored = {key for key, _ in state.scan(b"") if key[:2] in INDEXES}
     dues = {(n, each): due for due, n, each in runs.removable(state) if is_past(state, n, each)}
     assert dues.keys() == past, "each earlier history goes some day"
-    stored -= {layout.removable_key(due, *which) for which, due in dues.items()}
+    stored -= {keyspace.removable_key(due, *which) for which, due in dues.items()}
     assert stored == expected
-    ids = {key[2:] for key, _ in state.scan(layout.REMOVED_IDS)}
-    assert sorted(key[10:] for key, _ in state.scan(layout.FREE_IDS)) == sorted(ids)
+    ids = {key[2:] for key, _ in state.scan(keyspace.REMOVED_IDS)}
+    assert sorted(key[10:] for key, _ in state.scan(keyspace.FREE_IDS)) == sorted(ids)
     counts = listing.counts(state)
     assert {status: n for status, n in counts.runs.items() if n} == statuses
     assert counts.outbox == len(waiting)
@@ -78,8 +78,8 @@ def check_indexes(state: MemoryKeyValue) -> None:
 
 def generations(state: MemoryKeyValue, run_id: RunId) -> list[int]:
     """Return the generations of a run that have a history."""
-    prefix = layout.run_prefix(run_id) + b"h/"
-    return sorted({layout.number_of(key[len(prefix) :][:8]) for key, _ in state.scan(prefix)})
+    prefix = keyspace.run_prefix(run_id) + b"h/"
+    return sorted({keyspace.number_of(key[len(prefix) :][:8]) for key, _ in state.scan(prefix)})
 
 
 def is_past(state: MemoryKeyValue, generation: int, run_id: RunId) -> bool:
@@ -91,8 +91,8 @@ def is_past(state: MemoryKeyValue, generation: int, run_id: RunId) -> bool:
 
 def make_old(state: MemoryKeyValue, now: int) -> None:
     """Make a group a hundred years older, so that the time of all that has ended is over."""
-    age = layout.number_of((state.get(layout.AGE) or bytes(8))[:8])
-    state.put(layout.AGE, layout.u64(age + 100 * 365 * 86_400_000) + layout.u64(now))
+    age = keyspace.number_of((state.get(keyspace.AGE) or bytes(8))[:8])
+    state.put(keyspace.AGE, keyspace.u64(age + 100 * 365 * 86_400_000) + keyspace.u64(now))
 
 
 def run_id(key: bytes) -> RunId:

@@ -16,9 +16,9 @@ from raftoral.errors import UsageError
 from raftoral.machines import commands, schedules
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.children import Parent, parent_of
+from raftoral.machines.context import Refused
 from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.schedules import Spec
-from raftoral.machines.step import Refused
 from raftoral.replay import history
 
 if TYPE_CHECKING:

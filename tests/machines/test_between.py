@@ -8,8 +8,8 @@ import pytest
 
 from raftoral.ids import Index, Millis
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines.refounding import GAP, ask_again
-from raftoral.machines.step import Step
+from raftoral.machines.context import Step
+from raftoral.machines.rebootstrap import GAP, ask_again
 from tests.machines.pair import Pair
 
 

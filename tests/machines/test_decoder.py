@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from raftoral.errors import RaftoralError
-from raftoral.machines.command import Decoder
+from raftoral.machines.command_codec import Decoder
 from raftoral.machines.commands import Many, Settle, TakeOver
 
 ODD = [

@@ -12,17 +12,16 @@ from raftoral.codec import pack, unpack_record
 from raftoral.ids import NOBODY, SLOTS, Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import (
-    again,
     callbacks,
     children,
     commands,
     execution,
-    layout,
+    keyspace,
     listing,
     mail,
     outbox,
     owners,
-    removed,
+    purged_runs,
     runs,
     schedules,
     search,
@@ -30,6 +29,7 @@ from raftoral.machines import (
 )
 from raftoral.machines.execution import Execution
 from raftoral.machines.placement import home_of, slot_of
+from raftoral.machines.retry import reuse
 from raftoral.replay import history
 from raftoral.replay.history import (
     ActivityEnded,
@@ -140,7 +140,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
         assert generations(state, run_id) == sorted([*theirs.past, theirs.generation])
         assert (run.status, run.owner, run.epoch) == (theirs.status, theirs.owner, theirs.epoch)
         assert (run.generation, run.cancel_asked) == (theirs.generation, theirs.cancelled)
-        assert again.new_keys(state, run) == theirs.renewed
+        assert reuse.new_keys(state, run) == theirs.renewed
         assert (run.untold, run.origin) == (theirs.untold, theirs.origin)
         assert run.refused == tuple(theirs.refused)
         assert run.behind == theirs.behind
@@ -160,7 +160,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
         assert theirs.parts == {
             (path, part): history.decode(data).value  # type: ignore[union-attr]
             for path in PATHS
-            for part, data in again.parts_of(state, run, path).items()
+            for part, data in reuse.parts_of(state, run, path).items()
         }
         assert [astuple(each) for _, each in children.open_children(state, run_id)] == [
             astuple(child) for _, child in sorted(theirs.children.items())
@@ -169,17 +169,17 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
             found = callbacks.find(state, run_id, path)
             assert found is not None
             assert (found.beaten_at, bool(found.outcome)) == (record.beaten, bool(record.outcome))
-        timers = state.scan(layout.timer_key(run_id, ""))
+        timers = state.scan(keyspace.timer_key(run_id, ""))
         assert {k.split(b"/t/")[1].decode(): int.from_bytes(d, "big") for k, d in timers} == (
             theirs.timers
         )
-        assert removed.find(state, run_id) is None
+        assert purged_runs.find(state, run_id) is None
     assert {n: v for n, v in runs.members(state).items()} == model.up  # noqa: C416
-    gone = {run_id: removed.find(state, RunId(run_id)) for run_id in model.removed}
+    gone = {run_id: purged_runs.find(state, RunId(run_id)) for run_id in model.removed}
     assert {run_id: known and (known.status, known.free_at) for run_id, known in gone.items()} == {
         run_id: (known.end, known.until) for run_id, known in model.removed.items()
     }
-    assert len(list(state.scan(layout.REMOVED_IDS))) == len(model.removed)
+    assert len(list(state.scan(keyspace.REMOVED_IDS))) == len(model.removed)
     assert runs.clock(state) == model.now
     for schedule in schedules.by_id(state):
         known = model.schedules[schedule.id]
@@ -591,7 +591,7 @@ def test_nobody_is_no_member() -> None:
 # ------------------------------------------------------------------ time
 def test_nothing_lies_under_the_key_of_something_else() -> None:
     """Each key of a group, and each prefix, has one name."""
-    keys = [key for key in vars(layout).values() if isinstance(key, bytes) and len(key) <= 2]
+    keys = [key for key in vars(keyspace).values() if isinstance(key, bytes) and len(key) <= 2]
     assert len(keys) > 15
     assert len(keys) == len(set(keys))
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftoral.codec import pack_record
 from raftoral.ids import Index, Millis, Position, RunId, Version
-from raftoral.machines import commands, layout, mail, runs
+from raftoral.machines import commands, keyspace, mail, runs
 from raftoral.replay.history import (
     ContinuedAsNew,
     RunEnded,
@@ -54,7 +54,7 @@ def stored(events: list[bytes]) -> Group:
     run = group.run(RUN)
     last = decode(events[-1])
     assert isinstance(last, RunEnded)
-    layout.clear(group.state, layout.run_prefix(RUN) + b"h/")
+    keyspace.clear(group.state, keyspace.run_prefix(RUN) + b"h/")
     other = runs.append(group.state, run._replace(length=Position(0), size=0), events, Millis(0))
     runs.put(group.state, other._replace(status=last.status), run)
     for number, event in enumerate(map(decode, events)):

@@ -20,7 +20,8 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Epoch, Index, Millis, Position, RunId, Version
-from raftoral.machines import again, commands, cutting, generations, mail, runs
+from raftoral.machines import commands, generations, mail, runs
+from raftoral.machines.retry import reuse, truncation
 from raftoral.registry.python import start_python
 from raftoral.replay import history
 from raftoral.replay.history import (
@@ -208,13 +209,13 @@ def test_what_was_compensated_is_not_taken_for_done() -> None:
     assert group.kinds() == ["RunStarted"]
     run = group.run()
     keys = {
-        path: again.keys_of(group.state, run, path, b"call") for path in ("a", "undo/a", "b", "c")
+        path: reuse.keys_of(group.state, run, path, b"call") for path in ("a", "undo/a", "b", "c")
     }
     assert keys == {"a": 1, "undo/a": 1, "b": 0, "c": 0}
-    assert again.keys_of(group.state, run, "b", b"another") == 1
-    known = {path: again.answer_of(group.state, run, path, b"call") for path in "abc"}
+    assert reuse.keys_of(group.state, run, "b", b"another") == 1
+    known = {path: reuse.answer_of(group.state, run, path, b"call") for path in "abc"}
     assert known == {"a": b"", "b": b"", "c": history.encode(other)}
-    assert again.answer_of(group.state, run, "c", b"another") == b""
+    assert reuse.answer_of(group.state, run, "c", b"another") == b""
 
 
 def test_compensations_that_failed_are_tried_again_first() -> None:
@@ -555,4 +556,4 @@ def test_open_steps_are_those_that_somebody_waits_for() -> None:
         ChildEnded("ended", True, 1),
         CancelRequested(""),
     ]
-    assert list(cutting.open_steps(events)) == ["open"]
+    assert list(truncation.open_steps(events)) == ["open"]

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import outbox, queued, queues, restored
+from raftoral.machines import outbox, queued_runs, queues, restored_runs
 from raftoral.machines.commands import (
     Cancel,
     Delivered,
@@ -19,8 +19,8 @@ from raftoral.machines.commands import (
     RetryRun,
     Terminate,
 )
-from raftoral.machines.refounding import ask_again
-from raftoral.machines.step import Step
+from raftoral.machines.context import Step
+from raftoral.machines.rebootstrap import ask_again
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from tests.machines.group import Group, R
 from tests.machines.test_queues import Runs
@@ -33,7 +33,7 @@ class Holds(Runs):
 
     def __init__(self, *, grants: bool = True) -> None:
         super().__init__(concurrency=1)
-        self.convert = queued.as_grant if grants else bytes
+        self.convert = queued_runs.as_grant if grants else bytes
         for run_id in "abc":
             self.now += 1
             self.begin(run_id)
@@ -100,7 +100,7 @@ def test_a_run_that_has_started_keeps_its_permit_while_it_is_paused() -> None:
     """Also through a new generation, and when a recovery grants the permit again."""
     group = Holds()
     group.do(Terminate(B, ""), Terminate(C, ""), pause(A, "it waits in queue q"))
-    assert not queued.waits(group.run("a"))
+    assert not queued_runs.waits(group.run("a"))
     assert group.settle(ContinuedAsNew({}), run_id="a")[0] == "ok"
     ask_again(Step(group.state, Index(group.index + 1_000), Millis(group.now)))
     group.carry()
@@ -125,7 +125,7 @@ def test_a_retried_run_waits_for_a_new_permit() -> None:
     group = Holds()
     old = group.run("b").queue[0]
     group.do(pause(B), Terminate(B, ""), RetryRun(B, 0), Grant(B, old))
-    assert queued.waits(group.run("b"))
+    assert queued_runs.waits(group.run("b"))
     group.do(Terminate(A, ""), Terminate(C, ""))
     assert group.run("b").status == "running"
 
@@ -142,13 +142,16 @@ def test_entries_of_release_0_3_apply_as_they_did() -> None:
 
 def marked(group: Group) -> None:
     """Mark a group as a restore does."""
-    for _ in (*restored.mark_runs(group.state), *restored.mark_starts(group.state, Millis(5_000))):
+    for _ in (
+        *restored_runs.mark_runs(group.state),
+        *restored_runs.mark_starts(group.state, Millis(5_000)),
+    ):
         pass
 
 
 def test_a_restore_marks_live_runs_and_their_children(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also children whose start was still in the outbox, in batches of any size."""
-    monkeypatch.setattr(restored, "BATCH", 2)
+    monkeypatch.setattr(restored_runs, "BATCH", 2)
     group = Group()
     for run_id in ("a", "b", "c", "done", "r"):
         group.start(run_id)
@@ -163,7 +166,9 @@ def test_a_restore_marks_live_runs_and_their_children(monkeypatch: pytest.Monkey
         *"abcr"
     ]
     assert [each.restored for each in group.waiting().values()] == [True] * 4
-    fired = [restored.may_have_fired(group.state, at, buffered=False) for at in (999, 3_000, 5_001)]
+    fired = [
+        restored_runs.may_have_fired(group.state, at, buffered=False) for at in (999, 3_000, 5_001)
+    ]
     assert fired == [False, True, False]
 
 
@@ -177,6 +182,6 @@ def test_only_a_resume_that_is_meant_for_the_mark_clears_it() -> None:
         group.apply(hold)
         assert group.apply(Resume(R)) == ["ok", "running"]
         assert group.run().restored
-    group.apply(replace(park, reason=restored.reason("pay", "pay")))
+    group.apply(replace(park, reason=restored_runs.reason("pay", "pay")))
     assert group.apply(Resume(R)) == ["ok", "running"]
     assert not group.run().restored

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftoral.ids import Index, NodeId
-from raftoral.machines import keys
+from raftoral.machines import encryption_keys
 from raftoral.machines.commands import ReportKeys
-from raftoral.machines.refounding import refound
+from raftoral.machines.rebootstrap import refound
 from tests.machines.test_management import Zero
 
 
@@ -17,10 +17,10 @@ class Keyed(Zero):
         for nonce in "xyz":
             self.add(nonce)
 
-    def report(self, node: int, ids: str, source: str = keys.FILE) -> str:
+    def report(self, node: int, ids: str, source: str = encryption_keys.FILE) -> str:
         """Report the keys of a node, and return the active ones."""
         assert self.apply(ReportKeys(NodeId(node), source, [*map(str.encode, ids)])) == ["ok"]
-        return b"".join(keys.active(self.state)).decode()
+        return b"".join(encryption_keys.active(self.state)).decode()
 
 
 def test_a_key_is_active_once_all_nodes_with_a_file_have_it() -> None:
@@ -28,7 +28,7 @@ def test_a_key_is_active_once_all_nodes_with_a_file_have_it() -> None:
     zero = Keyed()
     assert [zero.report(1, "a"), zero.report(2, "a"), zero.report(1, "abc")] == ["a"] * 3
     assert zero.report(2, "abc") == "a"
-    assert zero.report(3, "", keys.CUSTOM) == "ac"
+    assert zero.report(3, "", encryption_keys.CUSTOM) == "ac"
     assert zero.report(1, "cd") == "ac"
 
 
@@ -38,7 +38,7 @@ def test_the_record_starts_with_the_keys_in_the_files() -> None:
     assert [zero.report(1, "ab"), zero.report(2, "ac"), zero.report(3, "a")] == ["ab", "abc", "abc"]
     zero.add("late")
     assert zero.report(4, "az") == "abc"
-    assert zero.apply(ReportKeys(NodeId(9), keys.FILE, []))[0] == "refused"
+    assert zero.apply(ReportKeys(NodeId(9), encryption_keys.FILE, []))[0] == "refused"
 
 
 def test_a_restore_keeps_the_active_keys_and_no_report() -> None:
@@ -47,5 +47,5 @@ def test_a_restore_keeps_the_active_keys_and_no_report() -> None:
     for node in (1, 2, 3):
         zero.report(node, "ab")
     node = refound(zero.state, Index(zero.index), "new", "")
-    assert keys.reports(zero.state, [NodeId(1), node]) == {}
+    assert encryption_keys.reports(zero.state, [NodeId(1), node]) == {}
     assert zero.report(node, "b") == "ab"

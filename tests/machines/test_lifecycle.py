@@ -8,8 +8,8 @@ import msgpack
 
 from raftoral.codec import pack, pack_record
 from raftoral.ids import NOBODY, Epoch, NodeId, Position, RunId
-from raftoral.machines import commands, layout, runs
-from raftoral.machines.repeats import REQUESTS_KEPT
+from raftoral.machines import commands, keyspace, runs
+from raftoral.machines.deduplication import REQUESTS_KEPT
 from raftoral.replay import history
 from raftoral.replay.history import CellSet, RunEnded, encode
 from tests.machines.group import FAILED, Group, R
@@ -190,7 +190,7 @@ def test_a_request_is_remembered_through_a_restart_and_behind_63_others() -> Non
     group.apply(commands.Resume(R, "one more"))
     group.apply(commands.Pause(R, "", "first"))
     assert group.run().status == runs.PAUSED
-    assert len(group.state.get(layout.requests_key(R)) or b"") < 64 * 300
+    assert len(group.state.get(keyspace.requests_key(R)) or b"") < 64 * 300
 
 
 def test_the_id_of_a_request_has_a_bound() -> None:

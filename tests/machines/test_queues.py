@@ -23,8 +23,8 @@ from raftoral.machines.commands import (
     TendQueues,
     Terminate,
 )
-from raftoral.machines.refounding import ask_again
-from raftoral.machines.step import Step
+from raftoral.machines.context import Step
+from raftoral.machines.rebootstrap import ask_again
 from raftoral.replay.effects import Compute, Queue
 from raftoral.replay.effects.queues import NO_LIMIT
 from raftoral.replay.history import RunEnded

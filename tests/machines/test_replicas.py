@@ -7,7 +7,7 @@ from raftoral.ids import NOBODY
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, management, planner
 from raftoral.machines.commands import MoveMember, Promoted, SetReplicas
-from raftoral.machines.refounding import refound
+from raftoral.machines.rebootstrap import refound
 from tests.machines.test_planner import Planned
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Millis, RunId, Version
-from raftoral.machines import children, commands, layout, retention, runs
+from raftoral.machines import children, commands, keyspace, retention, runs
 from raftoral.machines.children import Parent
 from raftoral.machines.commands import ID_RETENTION_MS, JOIN, REJECT, RETENTION_MS, RETRY_FAILED
 from raftoral.machines.outbox import Begin
@@ -284,7 +284,7 @@ def test_the_ids_of_children_are_free_with_their_history() -> None:
     start(group, "r/0/kid", parent=parent)
     group.settle(DONE, run_id="r/0/kid")
     pass_time(group, RETENTION_MS)
-    assert not list(group.state.scan(layout.REMOVED_IDS))
+    assert not list(group.state.scan(keyspace.REMOVED_IDS))
     assert start(group, "r/0/kid", parent=parent) == ["ok", "started"]
 
 
@@ -312,7 +312,7 @@ def test_a_history_is_there_whole_or_not_at_all() -> None:
     assert len(runs.history(group.state, R, generation=0)) == 11
     group.now += MINUTE
     group.apply(commands.Forget(5))
-    assert list(group.state.scan(layout.history_prefix(R, 0)))
+    assert list(group.state.scan(keyspace.history_prefix(R, 0)))
     assert runs.history(group.state, R, generation=0) == []
     assert group.kinds() == ["RunStarted"]
 
@@ -328,4 +328,4 @@ def test_a_run_is_kept_no_shorter_than_the_one_it_replaced() -> None:
     assert generations(group.state, R) == [0, 1]
     pass_time(group, MINUTE)
     assert not list(group.state.scan(b"r/"))
-    assert not list(group.state.scan(layout.REMOVABLE))
+    assert not list(group.state.scan(keyspace.REMOVABLE))

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftoral.ids import Index, Millis
-from raftoral.machines import commands, scheduled
+from raftoral.machines import commands, scheduled_runs
 from raftoral.machines.schedules import run_id_of
 from raftoral.replay.history import RunEnded
 from tests.machines.group import FAILED, Group
@@ -101,5 +101,5 @@ def test_a_dropped_schedule_leaves_no_record():
     """Its runs continue."""
     group = backfilled("skip")
     group.apply(commands.DropSchedule("nightly"))
-    assert not scheduled.first(group.state, "nightly")
+    assert not scheduled_runs.first(group.state, "nightly")
     end(group, PAST[0])

@@ -7,7 +7,7 @@ import pytest
 from raftoral.ids import Index
 from raftoral.kv import Overlay
 from raftoral.machines import commands
-from raftoral.machines.refounding import refound
+from raftoral.machines.rebootstrap import refound
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition, Interface
 from tests.machines.test_management import Zero

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines import commands, layout, retention, runs
+from raftoral.machines import commands, keyspace, retention, runs
 from raftoral.machines.execution import Execution
 from raftoral.machines.legacy import entries, state
 from raftoral.machines.management import Management
@@ -73,7 +73,7 @@ def test_migrated_runs_get_the_retention_of_the_node(monkeypatch):
     check_indexes(new)
 
     def left_after(days):
-        new.put(layout.AGE, state.age_at(now + days * DAY))
+        new.put(keyspace.AGE, state.age_at(now + days * DAY))
         Execution().apply(901, now + days * DAY, commands.Forget(10_000).encode(), new)
         return [each for each in ended if runs.find(new, each)]
 

@@ -23,9 +23,9 @@ from raftoral.machines.events import OwnerChanged, Settled, Signalled
 from raftoral.owner import core
 from raftoral.owner.core import RunOwner
 from raftoral.registry.python import start_python
+from raftoral.replay.describe import describe
 from raftoral.replay.history import decode
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.wording import describe
 from tests import transcript
 from tests.machines.group import Group
 from tests.owner import flows

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.ids import Millis, RunId
-from raftoral.owner.deciding import Begin, Later, Settle, Stop, attempted, cancelled, decide
+from raftoral.owner.decisions import Begin, Later, Settle, Stop, attempted, cancelled, decide
 from raftoral.replay.effects import (
     RESULT,
     Callback,

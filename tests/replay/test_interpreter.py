@@ -12,8 +12,7 @@ import pytest
 from raftoral.codec import pack
 from raftoral.errors import Cancelled, CorruptionError, LimitExceeded, UsageError, WorkflowFailed
 from raftoral.ids import Millis
-from raftoral.replay import interpreter, outbox, waits
-from raftoral.replay.advancing import NESTED_MAX
+from raftoral.replay import interpreter, pending_events, waits
 from raftoral.replay.effects import (
     Callback,
     Checkpoint,
@@ -56,6 +55,7 @@ from raftoral.replay.history import (
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import call_bytes, pack_result
 from raftoral.replay.rules import CURRENT, EARLIER
+from raftoral.replay.scheduler import NESTED_MAX
 from raftoral.replay.waits import timer_due
 from tests.replay.shapes import RUN, Owner, add, start_of, started
 
@@ -211,7 +211,7 @@ def test_a_scope_is_left_by_an_exception() -> None:
 # ------------------------------------------------------------------ bounds
 def test_code_that_runs_ahead_is_bounded_in_events(monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop of checkpoints fails at twice the bound, where it can still end."""
-    monkeypatch.setattr(outbox, "HISTORY_EVENTS_MAX", 50)
+    monkeypatch.setattr(pending_events, "HISTORY_EVENTS_MAX", 50)
 
     def body() -> Flow[None]:
         cell = yield from Checkpoint("x", 0)
@@ -226,7 +226,7 @@ def test_code_that_runs_ahead_is_bounded_in_events(monkeypatch: pytest.MonkeyPat
 
 def test_code_that_runs_ahead_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bytes of what was recorded and of what the code runs ahead by are bounded too."""
-    monkeypatch.setattr(outbox, "HISTORY_BYTES_MAX", 10_000)
+    monkeypatch.setattr(pending_events, "HISTORY_BYTES_MAX", 10_000)
 
     def body() -> Flow[int]:
         for turn in range(100):

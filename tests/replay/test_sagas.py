@@ -11,6 +11,7 @@ from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
 from raftoral.replay.context import current
+from raftoral.replay.describe import describe
 from raftoral.replay.effects import (
     RESULT,
     CallWorkflow,
@@ -24,7 +25,6 @@ from raftoral.replay.effects import (
     scope,
     workflow,
 )
-from raftoral.replay.wording import describe
 from raftoral.testing import Takes, World
 
 

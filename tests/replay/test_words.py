@@ -10,12 +10,12 @@ import pytest
 
 from raftoral.errors import NonDeterminismError
 from raftoral.registry.app import Registry
+from raftoral.replay.describe import describe
 from raftoral.replay.divergence import compare, explain
 from raftoral.replay.effects import Flow, Workflow, workflow
 from raftoral.replay.history import RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import advance
 from raftoral.replay.steps import Step, recorded_steps, yielded_steps
-from raftoral.replay.wording import describe
 from raftoral.testing import World
 from tests import transcript
 from tests.replay import diverging, forest, shapes

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from raftoral.machines.base import Result
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.replay.effects import Activity, Workflow
     from raftoral.replay.effects.queues import Place
     from raftoral.replay.interpreter import Body

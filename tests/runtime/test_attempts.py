@@ -17,7 +17,7 @@ from raftoral.ids import Epoch, RunId
 from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.effects import Activity, Compute, activity
-from raftoral.replay.memory import Memory
+from raftoral.replay.remembered import Memory
 from raftoral.runtime.execution.attempts import Attempts, Outcome
 from tests.runtime import computing
 

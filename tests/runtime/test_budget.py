@@ -29,7 +29,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.ids import NodeId
-from raftoral.machines.command import Decoder
+from raftoral.machines.command_codec import Decoder
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.facade import RunCalls

@@ -23,6 +23,7 @@ from raftoral.machines.execution import Signalled
 from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import current
+from raftoral.replay.describe import describe
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,
@@ -42,7 +43,6 @@ from raftoral.replay.history import (
     TimerFired,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.wording import describe
 from raftoral.runtime.execution.executor import YOUNG_S
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT
 from tests.runtime.cluster import (

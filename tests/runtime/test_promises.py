@@ -18,7 +18,7 @@ from raftoral.ids import NodeId, RunId
 from raftoral.machines import mail
 from raftoral.machines.commands import HandOver, Signal, Update
 from raftoral.registry.app import Registry
-from raftoral.replay import history, outbox
+from raftoral.replay import history, pending_events
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,
@@ -225,7 +225,7 @@ def test_a_history_that_gets_too_long_is_compensated(way: str) -> None:
 
     with (
         patch.object(history, "HISTORY_EVENTS_MAX", 60),
-        patch.object(outbox, "HISTORY_EVENTS_MAX", 60),
+        patch.object(pending_events, "HISTORY_EVENTS_MAX", 60),
     ):
         virtual.run(story())
 

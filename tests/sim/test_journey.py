@@ -21,8 +21,8 @@ from raftoral.ids import NOBODY, NodeId, RunId
 from raftoral.machines import commands
 from raftoral.owner import core
 from raftoral.owner.core import RunOwner
+from raftoral.replay.describe import describe
 from raftoral.replay.history import decode
-from raftoral.replay.wording import describe
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.control.requests import Requests

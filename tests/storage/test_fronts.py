@@ -11,7 +11,7 @@ import pytest
 
 from raftoral.ids import GroupId
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines.layout import u64
+from raftoral.machines.keyspace import u64
 from raftoral.storage import fronts
 from raftoral.storage.rocks import RocksNodeStore
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftoral.errors import DefinitionRefused, UsageError, WorkflowFailed
+from raftoral.replay.describe import describe
 from raftoral.replay.effects import Flow, Log, ReceiveSignal, Sleep, workflow
-from raftoral.replay.wording import describe
 from raftoral.testing import InTurn, Request, Signal, Takes, run, rwf
 from raftoral.values import Money
 from tests.testing import flows

@@ -11,8 +11,8 @@ from raftoral.errors import WorkflowFailed
 from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
+from raftoral.replay.describe import describe
 from raftoral.replay.effects import Compute, Flow, Saga, workflow
-from raftoral.replay.wording import describe
 from raftoral.testing import Takes, World
 from tests.replay import forest
 from tests.replay.forest import FOREST

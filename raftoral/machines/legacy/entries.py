@@ -14,19 +14,19 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import RunId
 from raftoral.kv import Overlay
-from raftoral.machines import commands, layout, outbox, runs, schedules, search, starting
+from raftoral.machines import commands, keyspace, outbox, runs, schedules, search, starting
+from raftoral.machines.appends import finish
 from raftoral.machines.children import parent_of
+from raftoral.machines.context import Refused, Step
 from raftoral.machines.generations import FORK_BYTES_MAX
-from raftoral.machines.growing import finish
 from raftoral.machines.legacy import retrying, state
-from raftoral.machines.step import Refused, Step
 from raftoral.replay import history, legacy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftoral.kv import Reader
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
 
 Handlers: TypeAlias = "Mapping[type[Command], Callable[[Step, Any], object]]"
 
@@ -45,7 +45,7 @@ _ARRIVALS: Final = (
 
 def apply(step: Step, data: bytes, handlers: Handlers) -> None:
     """Apply one entry. It has no result: whoever proposed it was stopped for the migration."""
-    step.txn.put(layout.AGE, state.age_at(step.now))
+    step.txn.put(keyspace.AGE, state.age_at(step.now))
     _apply(Step(step.txn, step.index, step.now), data, handlers, depth=0)
 
 
@@ -167,7 +167,9 @@ def _forget(step: Step, before: int, keep: int, limit: int) -> None:
     """Remove up to ``limit`` runs that ended before a time or are not among the ``keep`` newest."""
     txn = step.txn
     outbox.let_go(step)
-    surplus = sum(layout.number_of(txn.get(layout.count_key(each))) for each in runs.ENDED) - keep
+    surplus = (
+        sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
+    )
     oldest: list[tuple[int, RunId]] = []
     for due, _, run_id in runs.removable(txn):
         ended_at = due - commands.RETENTION_MS
@@ -181,8 +183,8 @@ def _forget(step: Step, before: int, keep: int, limit: int) -> None:
         assert run is not None, "an index names a run that is not there"
         search.clear(txn, run)
         runs.remove(txn, run)
-        layout.clear(txn, layout.run_prefix(run_id))
-        txn.delete(layout.MIGRATED + run_id.encode())
+        keyspace.clear(txn, keyspace.run_prefix(run_id))
+        txn.delete(keyspace.MIGRATED + run_id.encode())
 
 
 def _normalize(step: Step, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
@@ -192,7 +194,7 @@ def _normalize(step: Step, draft: Overlay, before: Reader, *, is_arrival: bool) 
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
             _store_again(step, run_id, runs.find(before, run_id), is_arrival=is_arrival)
     for key, value in [*draft.writes.items()]:
-        if key.startswith(layout.STARTS) or state.is_zero_count(key, value):
+        if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
             draft.delete(key)
 
 
@@ -201,9 +203,9 @@ def _store_again(step: Step, run_id: RunId, old: runs.Run | None, *, is_arrival:
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"
     if old is not None and old.generation != run.generation:
-        layout.clear(txn, layout.history_prefix(run_id, old.generation))
+        keyspace.clear(txn, keyspace.history_prefix(run_id, old.generation))
         ended_age = step.now if old.live else old.ended_age
-        txn.delete(layout.removable_key(ended_age + old.retention, old.generation, run_id))
+        txn.delete(keyspace.removable_key(ended_age + old.retention, old.generation, run_id))
     events = _events(txn, run_id)
     if (
         is_arrival
@@ -214,7 +216,7 @@ def _store_again(step: Step, run_id: RunId, old: runs.Run | None, *, is_arrival:
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
         run = finish(step, run, _terminated())
         events = _events(txn, run_id)
-    txn.delete(layout.event_key(run_id, run.generation, len(events)))
+    txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
     for key, value in state.stored(run, events):
         if txn.get(key) != value:
             txn.put(key, value)

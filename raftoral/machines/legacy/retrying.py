@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 from raftoral.codec import pack
 from raftoral.errors import UsageError
 from raftoral.machines import children, generations, mail, outbox, owners, runs
-from raftoral.machines.cutting import open_steps
+from raftoral.machines.context import found
+from raftoral.machines.retry.truncation import open_steps
 from raftoral.machines.starting import check_room
-from raftoral.machines.step import found
 from raftoral.replay import history
 from raftoral.replay.history import ActivityEnded, CallbackEnded, CancelRequested, ChildEnded
 
 if TYPE_CHECKING:
     from raftoral.machines.commands import RetryRun
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
     from raftoral.replay.history import Event
     from raftoral.values import Value
 

@@ -9,7 +9,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError
 from raftoral.formats import MIGRATED_TO
 from raftoral.ids import Position, RunId
-from raftoral.machines import commands, layout, management, outbox, runs, schedules
+from raftoral.machines import commands, keyspace, management, outbox, runs, schedules
 from raftoral.machines.owners import NOBODY_YET
 from raftoral.replay import history, legacy
 
@@ -48,34 +48,34 @@ def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
                 events = []
             else:
                 yield key, value
-        elif section == layout.MESSAGES:
+        elif section == keyspace.MESSAGES:
             yield key, _message(value)
-        elif section == layout.SCHEDULES:
+        elif section == keyspace.SCHEDULES:
             schedule = schedules.Schedule("", *unpack_record(value))
             yield key, pack_record(astuple(schedule)[1:])
-        elif key == layout.CLOCK:
+        elif key == keyspace.CLOCK:
             yield key, value
-            yield layout.AGE, age_at(layout.number_of(value))
-        elif section != layout.REMOVABLE and not is_zero_count(key, value):
+            yield keyspace.AGE, age_at(keyspace.number_of(value))
+        elif section != keyspace.REMOVABLE and not is_zero_count(key, value):
             yield key, value
 
 
 def age_at(now: int) -> bytes:
     """Return the stored age of a migrated group. It equals the clock, so retention counts on."""
-    return 2 * layout.u64(now)
+    return 2 * keyspace.u64(now)
 
 
 def is_zero_count(key: bytes, value: bytes | None) -> bool:
     """Return whether a pair is a counter at zero. Those are left out."""
-    return key.startswith(layout.count_key("")) and value == layout.u64(0)
+    return key.startswith(keyspace.count_key("")) and value == keyspace.u64(0)
 
 
 def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the pairs of a run that differ from a8fbda7: history, record and retention."""
     times = legacy.estimated_times(events, run.ended_at)
-    prefix = layout.history_prefix(run.id, run.generation)
+    prefix = keyspace.history_prefix(run.id, run.generation)
     for position, (at, data) in enumerate(zip(times, events, strict=True)):
-        yield prefix + layout.u64(position), at.to_bytes(layout.STAMP_BYTES, "big") + data
+        yield prefix + keyspace.u64(position), at.to_bytes(keyspace.STAMP_BYTES, "big") + data
     reason = NOBODY_YET if run.reason == _NOBODY_UP else run.reason
     run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
         length=Position(len(events)),
@@ -86,10 +86,10 @@ def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
         keys=run.generation,
         ended_age=run.ended_at,
     )
-    yield layout.record_key(run.id), run.encode()
-    yield layout.MIGRATED + run.id.encode(), b""
+    yield keyspace.record_key(run.id), run.encode()
+    yield keyspace.MIGRATED + run.id.encode(), b""
     if not run.live and not run.held:
-        yield layout.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
+        yield keyspace.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
 
 
 def _message(data: bytes) -> bytes:

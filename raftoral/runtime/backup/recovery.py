@@ -18,11 +18,11 @@ from raftoral.groups.group import stamped
 from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, Term
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import listing, management
+from raftoral.machines.context import Step
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
-from raftoral.machines.refounding import GAP, ask_again
+from raftoral.machines.rebootstrap import GAP, ask_again
 from raftoral.machines.runs import NEVER
-from raftoral.machines.step import Step
 from raftoral.raft.messages import EntryKind
 from raftoral.runtime.backup.refounding import make_folder
 from raftoral.storage.backup import Place

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 from raftoral.errors import StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, Millis
-from raftoral.machines import restored
-from raftoral.machines.refounding import refound
+from raftoral.machines import restored_runs
+from raftoral.machines.rebootstrap import refound
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
@@ -40,7 +40,7 @@ def make_folder(
     """Make the data folder of a new cluster's first node; return who it is.
 
     ``groups`` are the states as chunks, in the order of `raftoral.storage.snapshots`. An empty ``name``
-    gives the node the usual one. Live runs are marked (`raftoral.machines.restored`), except in the
+    gives the node the usual one. Live runs are marked (`raftoral.machines.restored_runs`), except in the
     ``complete`` groups, which have lost nothing. Raises `UsageError` if there is anything in ``folder``,
     `StorageFailed`, and whatever ``groups`` raises; then there is no folder.
     """
@@ -102,9 +102,9 @@ def _mark(store: NodeStore, complete: Collection[GroupId]) -> None:
     now = Millis(time.time_ns() // 1_000_000)
     for group in groups:
         kept = store.group(group)
-        live = () if group in complete else restored.mark_runs(kept.machine)
+        live = () if group in complete else restored_runs.mark_runs(kept.machine)
         # A complete group may have asked an incomplete one for a run, and now asks again.
-        for _ in chain(live, restored.mark_starts(kept.machine, now)):
+        for _ in chain(live, restored_runs.mark_starts(kept.machine, now)):
             kept.stage()
             store.flush(sync=False)
 

@@ -28,7 +28,7 @@ from raftoral.codec import (
     unpack_trusted,
 )
 from raftoral.errors import CodecFailed, UsageError
-from raftoral.machines.cutting import has_unknown
+from raftoral.machines.retry.truncation import has_unknown
 from raftoral.replay import history
 from raftoral.replay.effects.sagas import UNKNOWN
 from raftoral.replay.history import SEALED_FAILURE, sealed_in

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, Unauthenticated, Unavailable
 from raftoral.ids import MANAGEMENT
-from raftoral.machines import access, management
+from raftoral.machines import management, tokens
 from raftoral.machines.commands import AddToken, Revoke
 from raftoral.runtime.views import TokenView
 
@@ -55,7 +55,7 @@ class Access:
         """Return all tokens, the oldest first."""
         await self._routing.barrier(MANAGEMENT)
         return sorted(
-            map(self._view, access.tokens(self._routing.topology)), key=lambda each: each.created_at
+            map(self._view, tokens.tokens(self._routing.topology)), key=lambda each: each.created_at
         )
 
     async def revoke(self, which: str, is_certificate: bool) -> list[int]:
@@ -79,12 +79,12 @@ class Access:
 
     async def check(self, digest: str) -> TokenView:
         """Return a valid token; `Unauthenticated` for any other, `Unavailable` if this node cannot know."""
-        token_id = digest[: access.ID_LENGTH]
+        token_id = digest[: tokens.ID_LENGTH]
         # One that is unknown here may have been made a moment ago, at another node.
         await self._require_recent(
-            CUT_OFF_S if access.find(self._routing.topology, token_id) else 0
+            CUT_OFF_S if tokens.find(self._routing.topology, token_id) else 0
         )
-        found = access.find(self._routing.topology, token_id)
+        found = tokens.find(self._routing.topology, token_id)
         if found is None or not compare_digest(found.digest.encode(), digest.encode()):
             raise Unauthenticated(
                 "this cluster does not know the token; `raftoral tokens create` makes one"
@@ -114,12 +114,12 @@ class Access:
     async def check_certificate(self, serial: str) -> None:
         """Raise as `check` does, for a certificate that TLS has verified."""
         await self._require_recent(CUT_OFF_S)
-        if serial in access.revoked_certificates(self._routing.topology):
+        if serial in tokens.revoked_certificates(self._routing.topology):
             raise Unauthenticated(
                 f"certificate {serial} is revoked; `raftoral certs issue` makes a new one"
             )
 
-    def _view(self, token: access.Token) -> TokenView:
+    def _view(self, token: tokens.Token) -> TokenView:
         state = (
             "revoked" if token.revoked else "valid" if self._now() < token.expires_at else "expired"
         )
@@ -150,7 +150,7 @@ class Access:
         if self._loop.time() - self._tried_at >= CONFIRM_EVERY_S:
             self._tried_at = self._loop.time()
             self._checked.clear()
-            if self._confirmed_at > -math.inf or any(access.tokens(self._routing.topology)):
+            if self._confirmed_at > -math.inf or any(tokens.tokens(self._routing.topology)):
                 self._task = self._loop.create_task(self._confirm())
 
     def close(self) -> None:

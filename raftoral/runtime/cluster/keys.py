@@ -1,6 +1,6 @@
 """Reports the ids in this node's key file to group 0, and encrypts with a key that every node has.
 
-The replicated rules are in `raftoral.machines.keys`. Until an upgrade from release 0.3 is finished nothing is
+The replicated rules are in `raftoral.machines.encryption_keys`. Until an upgrade from release 0.3 is finished nothing is
 reported, and the last key of the file encrypts.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import CodecFailed, RaftoralError
 from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, NodeId
-from raftoral.machines import keys, management
+from raftoral.machines import encryption_keys, management
 from raftoral.machines.commands import ReportKeys
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.security.keys import KeyRing
@@ -39,7 +39,7 @@ class Keys:
         self._active: set[bytes] = set()
         self._safe: set[bytes] = set()
         """The active keys that every node has reported."""
-        self._reported: keys.Report | None = None
+        self._reported: encryption_keys.Report | None = None
         self._is_due = False
 
     def use(self, codec: Codec, plain_cells: Collection[str]) -> None:
@@ -69,11 +69,13 @@ class Keys:
         if applied == self._applied:
             return
         nodes: list[NodeId] = [each.id for each in management.nodes(topology)]
-        known = keys.reports(topology, nodes)
-        self._applied, self._active = applied, {*keys.active(topology)}
-        self._safe = self._active & keys.shared(known.values())
+        known = encryption_keys.reports(topology, nodes)
+        self._applied, self._active = applied, {*encryption_keys.active(topology)}
+        self._safe = self._active & encryption_keys.shared(known.values())
         self._reported = known.get(self._routing.node)
-        self._is_due = bool(keys.due(topology, nodes))  # The node that lacked a key has left.
+        self._is_due = bool(
+            encryption_keys.due(topology, nodes)
+        )  # The node that lacked a key has left.
 
     # -------------------------------------------------------------- reporting
     async def keep_reporting(self) -> None:
@@ -100,17 +102,17 @@ class Keys:
         own = self._own()
         return ReportKeys(node, *own) if own != self._reported or self._is_due else None
 
-    def _own(self) -> keys.Report:
+    def _own(self) -> encryption_keys.Report:
         try:
             self._routing.encryption.sealer()
         except CodecFailed:
-            return keys.Report(keys.NONE, [])
+            return encryption_keys.Report(encryption_keys.NONE, [])
         if self._ring is None:
-            return keys.Report(keys.CUSTOM, [])
+            return encryption_keys.Report(encryption_keys.CUSTOM, [])
         try:
-            return keys.Report(keys.FILE, self._ring.ids())
+            return encryption_keys.Report(encryption_keys.FILE, self._ring.ids())
         except CodecFailed:
-            return keys.Report(keys.FILE, [])
+            return encryption_keys.Report(encryption_keys.FILE, [])
 
 
 class _SharedRing:

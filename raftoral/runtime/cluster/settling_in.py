@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from raftoral.groups.host import Host
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.registry.definition import Definition
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.definitions.deploying import Deploying

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, Index, Position, RunId, Version
-from raftoral.machines import cutting, management, runs, setbacks
+from raftoral.machines import management, runs
 from raftoral.machines.commands import Adopt, RetryRun
+from raftoral.machines.retry import causes, truncation
 from raftoral.registry import catalog
 from raftoral.replay.history import ChildEnded, ChildRequested, decode
 
@@ -65,7 +66,7 @@ class Forking:
         if deployed is not None and deployed.meaning_hash != view.meaning_hash:
             return ""  # Its code was amended.
         events = [*map(decode, view.events)]
-        cut = cutting.for_retry(events, thorough=self._is_thorough())
+        cut = truncation.for_retry(events, thorough=self._is_thorough())
         if cut.takes_back or cut.undone:
             return ""
         if not cut.dropped:
@@ -119,7 +120,7 @@ class Forking:
 
 def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
     """Return what to do about a run that its own code has failed."""
-    failures = [(at, each) for at, each in enumerate(events) if setbacks.is_failure(each)]
+    failures = [(at, each) for at, each in enumerate(events) if causes.is_failure(each)]
     anew = "the policy `retry_failed` starts it anew"
     if not failures:
         return (

@@ -26,7 +26,7 @@ from raftoral.errors import (
     UnknownRun,
 )
 from raftoral.formats import NEEDS
-from raftoral.machines import children, management, outbox, queued
+from raftoral.machines import children, management, outbox, queued_runs
 from raftoral.machines.commands import (
     Delivered,
     Grant,
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import GroupId, RunId
     from raftoral.machines.base import Result
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.machines.outbox import Message
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
@@ -252,7 +252,7 @@ class _Lane:
         match message:
             case Say(command=command):
                 if management.cluster_format(self._source.routing.topology) >= NEEDS[Grant.tag]:
-                    command = queued.as_grant(command)
+                    command = queued_runs.as_grant(command)
                 return Delivered(self._source.group, number, self._source.low(), command)
             case Begin():
                 return await self._begin(number, message)

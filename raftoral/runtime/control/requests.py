@@ -42,10 +42,10 @@ from raftoral.machines.commands import (
     Terminate,
     Update,
 )
-from raftoral.machines.step import Refused
+from raftoral.machines.context import Refused
+from raftoral.replay.describe import last_key
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.rules import CURRENT, Rules
-from raftoral.replay.wording import last_key
 from raftoral.runtime.base.backpressure import release_early
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STEPS, Topic
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import GroupId, RunId
     from raftoral.machines.base import Result
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.replay.effects import Workflow
     from raftoral.replay.effects.queues import Place
     from raftoral.runtime.base.routing import Routing

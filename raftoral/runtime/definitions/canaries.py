@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UnknownDefinition
 from raftoral.ids import MANAGEMENT, Millis, RunId
-from raftoral.machines import counting, listing, runs
+from raftoral.machines import counters, listing, runs
 from raftoral.machines.commands import RollBack
 from raftoral.registry import canary, catalog
-from raftoral.replay.wording import step_name
+from raftoral.replay.describe import step_name
 from raftoral.runtime.base.steps import Steps
 from raftoral.runtime.canary_views import (
     ComparisonView,
@@ -66,7 +66,7 @@ class _Tally:
         if run.status == runs.COMPLETED:
             self.durations.append(run.ended_at - run.started_at)
         elif run.status == runs.FAILED:
-            error, event = counting.failure(reader, run)
+            error, event = counters.failure(reader, run)
             self._add_error(error, "" if event is None else step_name(event), 1, run.id)
         elif run.status == runs.PARKED:
             self._add_error("", "", 1, run.id)

@@ -21,7 +21,7 @@ from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
-from raftoral.owner import deciding
+from raftoral.owner import decisions
 from raftoral.owner.core import StepRefused
 from raftoral.registry.calls import refusal
 from raftoral.registry.interceptors import Attempting, attempting, intercepted
@@ -66,7 +66,7 @@ class Outcome(NamedTuple):
     error: BaseException | None = None
 
 
-CANCELLED: Final = Outcome(False, deciding.STOPPED)
+CANCELLED: Final = Outcome(False, decisions.STOPPED)
 
 Done: TypeAlias = "Callable[[Sequence[tuple[Attempt, Outcome | None]]], None]"
 """Called, in the node's loop, with attempts that ended. None is neither a success nor a failure: the
@@ -401,7 +401,7 @@ class Attempts:
         if attempt.context.memory.unreadable:
             attempt.refusal = _unreadable_refusal(attempt)
             return None
-        if failed.value != deciding.STOPPED:
+        if failed.value != decisions.STOPPED:
             report(attempt, failed)
             self.tally.failed(attempt.effect.call.activity, as_error(failed.value).name)
         return failed
@@ -432,7 +432,7 @@ class Attempts:
                 continue
             left = max(since, begun) + limit.total_seconds() - now
             if left <= 0:
-                self._end_all([(attempt, Outcome(False, deciding.late(name, limit)))])
+                self._end_all([(attempt, Outcome(False, decisions.late(name, limit)))])
                 self._let_go(attempt)
                 return
             soonest = left if soonest is None else min(soonest, left)

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay import waits as w
-from raftoral.replay.wording import last_key
+from raftoral.replay.describe import last_key
 
 if TYPE_CHECKING:
     from raftoral.ids import Position, RunId

@@ -26,9 +26,10 @@ from raftoral.errors import (
     Unavailable,
 )
 from raftoral.ids import NOBODY, Millis, NodeId
-from raftoral.machines import again, execution, runs
+from raftoral.machines import execution, runs
 from raftoral.machines.commands import TakeOver
 from raftoral.machines.placement import home_of
+from raftoral.machines.retry import reuse
 from raftoral.owner.core import Committed, MailArrived, OwnerChanged, Parked, RunOwner, TimeReached
 from raftoral.replay.history import (
     ActivityEnded,
@@ -420,7 +421,7 @@ class Executor:
             live.definition, core.missing, begin = found
             if live.vault is not None:
                 reader, run = self._port.reader, core.run
-                more = (*runs.beside(reader, run), *again.events_of(reader, run))
+                more = (*runs.beside(reader, run), *reuse.events_of(reader, run))
                 if not live.vault.has((*runs.live_history(reader, live.id), *more)):
                     return
             events = self._history(live)

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from raftoral.errors import NonDeterminismError
     from raftoral.ids import RunId
-    from raftoral.replay.advancing import Begin
     from raftoral.replay.divergence import Divergence
+    from raftoral.replay.scheduler import Begin
     from raftoral.runtime.execution.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.executor")

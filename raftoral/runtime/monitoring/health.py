@@ -11,7 +11,7 @@ from datetime import timedelta
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.machines import keys
+from raftoral.machines import encryption_keys
 from raftoral.runtime.views import WarningView
 from raftoral.storage.room import Level, Room, in_words
 from raftoral.values import instant_of, millis_of
@@ -30,7 +30,7 @@ class Seen(NamedTuple):
     """What a node sees of its cluster at one moment.
 
     ``waiting`` is why it cannot serve requests, ``upgrade`` what is left to do for an upgrade. ``key_reports`` and
-    ``active_keys`` are those of `raftoral.machines.keys`.
+    ``active_keys`` are those of `raftoral.machines.encryption_keys`.
     """
 
     nodes: list[NodeView]
@@ -38,7 +38,7 @@ class Seen(NamedTuple):
     now: Millis
     waiting: str = ""
     upgrade: str = ""
-    key_reports: Mapping[NodeId, keys.Report] = MappingProxyType({})
+    key_reports: Mapping[NodeId, encryption_keys.Report] = MappingProxyType({})
     active_keys: Sequence[bytes] = ()
     replicas: int = 3
 
@@ -238,13 +238,15 @@ _MERGE: Final = (
 def _keys(seen: Seen) -> Iterator[WarningView]:
     """Active keys that a node lacks, and new keys that wait for a node."""
     reports = {int(node): report for node, report in seen.key_reports.items()}
-    everywhere = keys.shared(reports.values()) if len(reports) == len(seen.nodes) else set()
+    everywhere = (
+        encryption_keys.shared(reports.values()) if len(reports) == len(seen.nodes) else set()
+    )
     files = [each.ids for each in reports.values()]
     new = {key for ids in files for key in ids} - everywhere - {*seen.active_keys}
-    no_codec = all(each.source == keys.NONE for each in reports.values())
+    no_codec = all(each.source == encryption_keys.NONE for each in reports.values())
     for node in seen.nodes:
         report = reports.get(node.id)
-        if report is not None and report.source != keys.FILE and not no_codec:
+        if report is not None and report.source != encryption_keys.FILE and not no_codec:
             continue
         has = [] if report is None else report.ids
         if report is not None and (missing := [key for key in seen.active_keys if key not in has]):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from raftoral.errors import RaftoralError
 from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import keys, management, planner, queues, runs
+from raftoral.machines import encryption_keys, management, planner, queues, runs
 from raftoral.machines.commands import MoveMember
 from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
@@ -246,7 +246,7 @@ def _plan(engine: Observed, reader: Reader) -> str:
 def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NOTHING) -> Seen:
     nodes, upgrade = node_views(engine, groups.owned, gaps), engine.services.releases.pending()
     topology = engine.host.groups[MANAGEMENT].state
-    reports = keys.reports(topology, [NodeId(each.id) for each in nodes])
+    reports = encryption_keys.reports(topology, [NodeId(each.id) for each in nodes])
     return Seen(
         nodes,
         groups.views,
@@ -255,7 +255,7 @@ def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _
         upgrade,
         replicas=management.replicas(topology),
         key_reports=reports,
-        active_keys=keys.active(topology),
+        active_keys=encryption_keys.active(topology),
     )
 
 

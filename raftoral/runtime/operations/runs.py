@@ -249,8 +249,8 @@ def _events(first: int, times: list[int], events: list[bytes]) -> list[_Event]:
 
 def _event(position: int, at: int, data: bytes) -> _Event:
     # Late, because clients do without them.
+    from raftoral.replay.describe import describe
     from raftoral.replay.history import decode
-    from raftoral.replay.wording import describe
 
     event = decode(data)
     kind = type(event).__name__

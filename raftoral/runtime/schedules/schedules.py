@@ -28,7 +28,7 @@ from raftoral.errors import (
 )
 from raftoral.formats import NEEDS, OLDEST
 from raftoral.ids import Index, Millis
-from raftoral.machines import management, runs, scheduled, schedules
+from raftoral.machines import management, runs, scheduled_runs, schedules
 from raftoral.machines.commands import (
     Backfill,
     DropSchedule,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftoral.ids import GroupId, NodeId, RunId
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.visibility.lookup import Lookup
@@ -105,7 +105,7 @@ class Schedules:
 
     def _view(self, known: schedules.Schedule) -> ScheduleView:
         state = self._routing.state(self._routing.group_of(known.id))
-        return _view(known, known.current or scheduled.first(state, known.id))
+        return _view(known, known.current or scheduled_runs.first(state, known.id))
 
     async def _opened(self, view: ScheduleView) -> ScheduleView:
         try:
@@ -217,7 +217,7 @@ class Schedules:
         ids = (
             each
             for group in groups
-            for each in scheduled.live_ids(self._routing.state(group), prefix)
+            for each in scheduled_runs.live_ids(self._routing.state(group), prefix)
         )
         own = sorted(each for each in ids if _TIME.fullmatch(each, len(prefix)))
         return [*own[-schedules.BACKFILL_MAX :]]

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
 from raftoral.formats import OLDEST
 from raftoral.ids import RunId
-from raftoral.machines import counting, listing, management, queued, queues, runs
+from raftoral.machines import counters, listing, management, queued_runs, queues, runs
 from raftoral.machines.commands import CountRuns
-from raftoral.machines.counting import Cause
-from raftoral.replay.wording import last_key
+from raftoral.machines.counters import Cause
+from raftoral.replay.describe import last_key
 from raftoral.runtime.base.routing import to_wire
 from raftoral.runtime.execution.census import Census, Stand
 from raftoral.runtime.pages import cursor_of
@@ -136,7 +136,7 @@ class Counts:
         """Return once a group that is here has counted all its runs."""
         await asyncio.sleep(0.001 * (group % 4 == 0))  # Commits go on between two groups.
         self._routing.check_here([group])
-        while self._routing.state(group).get(counting.CURSOR) != counting.ALL:
+        while self._routing.state(group).get(counters.CURSOR) != counters.ALL:
             await self._routing.propose(group, CountRuns(SLICE).encode())
             self._routing.check_here([group])
 
@@ -153,7 +153,7 @@ class Counts:
                 found.update({(status, "", 0): number for status, number in by_status.items()})
             else:
                 await self._counted(group)
-                found.update(counting.counts(self._routing.state(group)))
+                found.update(counters.counts(self._routing.state(group)))
         return [[*key, number] for key, number in found.items()]
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
@@ -163,10 +163,10 @@ class Counts:
             await self._counted(group)
             state = self._routing.state(group)
             enough = len(rows) + CAUSES_MAX + 1
-            for cause, number in counting.causes(state):
+            for cause, number in counters.causes(state):
                 if self._is_expected(cause):
                     continue
-                oldest = [*islice(counting.runs_of(state, cause), EXAMPLES)]
+                oldest = [*islice(counters.runs_of(state, cause), EXAMPLES)]
                 queue = _queue_of(state, oldest) if cause.kind == runs.PAUSED else ""
                 (waiting.setdefault(queue, []) if queue else rows).append([cause, number, oldest])
                 if len(rows) == enough:
@@ -248,7 +248,7 @@ class Counts:
 def _queue_of(state: Reader, oldest: list[Any]) -> str:
     """Return the queue that the paused runs of one cause wait in, if any: the first stands for all."""
     first = (runs.find(state, RunId(each)) for _, each in oldest[:1])
-    return next((run.queue[1] for run in first if run and queued.waits(run)), "")
+    return next((run.queue[1] for run in first if run and queued_runs.waits(run)), "")
 
 
 def _merged(rows: list[Any]) -> list[Any]:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftoral.formats import OLDEST
-from raftoral.machines import management, trail
+from raftoral.machines import audit, management
 from raftoral.machines.commands import CountRuns, KeepOwners, Many
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Keeping:
         command = Many([KeepOwners().encode(), CountRuns(100).encode()]).encode()
         due, self._due = self._due, set()
         for group in filter(self._routing.is_here, sorted(due)):
-            if self._routing.state(group).get(trail.KEEPS_OWNERS) is None:
+            if self._routing.state(group).get(audit.KEEPS_OWNERS) is None:
                 again = partial(self._answered, group)
                 self._host.submit(group, command, self._routing.timeout_s, again)
 

@@ -16,20 +16,21 @@ from raftoral.errors import CodecFailed, NoMajority, ResultExpired, Unavailable,
 from raftoral.formats import OLDEST
 from raftoral.ids import GroupId, Position
 from raftoral.machines import (
-    counting,
-    layout,
+    audit,
+    counters,
+    keyspace,
     mail,
     management,
-    queued,
-    removed,
+    purged_runs,
+    queued_runs,
     runs,
     search,
-    trail,
 )
 from raftoral.machines.children import parent_of
 from raftoral.owner.core import WITHHELD
 from raftoral.registry import catalog
 from raftoral.registry.definition import declared_errors
+from raftoral.replay.describe import error_line, step_name
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     ActivityEnded,
@@ -40,7 +41,6 @@ from raftoral.replay.history import (
     decode,
 )
 from raftoral.replay.rules import Rules, rules_of
-from raftoral.replay.wording import error_line, step_name
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STANDING, STEPS, Topic
 from raftoral.runtime.views import (
@@ -253,7 +253,7 @@ class Lookup:
         await self._routing.barrier(group)
         run = runs.find(self._routing.state(group), run_id)
         if run is None:
-            absence = removed.absence(self._routing.state(group), run_id)
+            absence = purged_runs.absence(self._routing.state(group), run_id)
             raise refusal_of(["refused", *absence])
         return run
 
@@ -313,9 +313,9 @@ class Lookup:
             standing=self.standing(group, run, wake=wake and run.length <= REPLAYED_FOR_LIST),
             declared=view.error is not None
             and self.declares(run.name, run.version, view.error.name),
-            queue=run.queue[1] if queued.waits(run) else "",
-            owners=[OwnerView(*each) for each in trail.owners(state, run)] if whole else [],
-            actions=[ActionView(*each) for each in trail.actions(state, run.id)] if whole else [],
+            queue=run.queue[1] if queued_runs.waits(run) else "",
+            owners=[OwnerView(*each) for each in audit.owners(state, run)] if whole else [],
+            actions=[ActionView(*each) for each in audit.actions(state, run.id)] if whole else [],
         )
 
     async def replayed(self, group: GroupId, run_id: RunId) -> None:
@@ -331,7 +331,7 @@ class Lookup:
         """Return the steps that a run waits for, as far as that is known here; or the one that it failed by."""
         state, executor = self._routing.state(group), self._executors[group]
         if not run.live:
-            error, event = counting.failure(state, run) if run.status == runs.FAILED else ("", None)
+            error, event = counters.failure(state, run) if run.status == runs.FAILED else ("", None)
             if event is None:
                 return []
             failed = StandingView(
@@ -342,7 +342,7 @@ class Lookup:
         is_busy = any(each.kind == "compute" for each in spots)
         attempted = {wait.path: wait for wait, _ in executor.attempted(run.id)} if is_busy else {}
         for path, kind, name, line, position in spots:
-            due = layout.number_of(state.get(layout.timer_key(run.id, path)))
+            due = keyspace.number_of(state.get(keyspace.timer_key(run.id, path)))
             step = StandingView(path, kind, name, line, runs.settled_at(state, run, position), due)
             if (wait := attempted.get(path)) is not None:
                 most = wait.effect.options.policy.attempts + wait.lost + wait.forgiven

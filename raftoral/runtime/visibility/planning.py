@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput, RaftoralError
 from raftoral.ids import RunId
-from raftoral.machines import layout, runs, search
+from raftoral.machines import keyspace, runs, search
 from raftoral.machines.listing import Range
 from raftoral.runtime.visibility.filters import CELL, Condition, instant_in
 from raftoral.values import EXACT, Money, instant_of, millis_of
@@ -44,7 +44,7 @@ def sources(wanted: Filter, where: Where, now: int, sealer: Sealer | None) -> li
     found: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
         found |= dict.fromkeys(_narrowest(given + conditions, now, sealer))
-        if Range(layout.EVERYTHING) in found or len(found) > FACETS_MAX:
+        if Range(keyspace.EVERYTHING) in found or len(found) > FACETS_MAX:
             return [wanted.range()]
     return [*found]
 
@@ -98,10 +98,10 @@ def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
             statuses = {*possible} if statuses is None else statuses & possible
     names = _among(conditions, "workflow")
     if statuses is not None and (names is None or runs.COMPLETED not in statuses):
-        return [layout.facet("status", each) for each in sorted(statuses)]
+        return [keyspace.facet("status", each) for each in sorted(statuses)]
     if names is not None:
-        return [layout.facet("name", each) for each in sorted(names)]
-    return [layout.EVERYTHING]
+        return [keyspace.facet("name", each) for each in sorted(names)]
+    return [keyspace.EVERYTHING]
 
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:

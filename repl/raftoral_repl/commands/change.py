@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay import history as h
+from raftoral.replay.describe import describe_call, error_line
 from raftoral.replay.failures import as_error
 from raftoral.replay.text import short
 from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, UpdateWait
-from raftoral.replay.wording import describe_call, error_line
 from raftoral.values import millis_of, parse_span
 from raftoral_repl import words
 from raftoral_repl.breakpoints import near, stops_at

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UsageError
 from raftoral.replay import history as h
+from raftoral.replay.describe import describe, describe_call
 from raftoral.replay.failures import as_error
 from raftoral.replay.text import short, text_of
 from raftoral.replay.waits import describe_waiting
-from raftoral.replay.wording import describe, describe_call
 from raftoral.values import format_span, span_of
 from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at

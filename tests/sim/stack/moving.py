@@ -16,7 +16,7 @@ from tests.sim.stack.cluster import StackCluster
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.runtime.engine import Engine
     from tests.sim.cluster import Options
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.groups.host import Host
 from raftoral.machines import management, owners
-from raftoral.owner import deciding
+from raftoral.owner import decisions
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
@@ -31,10 +31,10 @@ def _take_at_once(right: Callable[[RunOwner, Replay, Any], None]) -> object:
     return take
 
 
-def _cut_off_always(right: Callable[..., deciding.Decision]) -> object:
-    def decide(wait: Any, facts: Any) -> deciding.Decision:  # passed on
+def _cut_off_always(right: Callable[..., decisions.Decision]) -> object:
+    def decide(wait: Any, facts: Any) -> decisions.Decision:  # passed on
         decision = right(wait, facts)
-        return deciding.Stop(cut=True) if isinstance(decision, deciding.Stop) else decision
+        return decisions.Stop(cut=True) if isinstance(decision, decisions.Stop) else decision
 
     return decide
 
@@ -99,6 +99,6 @@ MOVE_MUTANTS: Final = (
 
 OWNER_MUTANTS: Final = (
     Mutant("take from two mailboxes at once", RunOwner, "_take", _take_at_once),
-    Mutant("cut off what may have worked", deciding, "decide", _cut_off_always),
+    Mutant("cut off what may have worked", decisions, "decide", _cut_off_always),
     Mutant("count no attempt that was lost with its owner", owners, "losses", _forget_lost_owners),
 )

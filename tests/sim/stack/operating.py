@@ -21,9 +21,17 @@ from raftoral import (
 )
 from raftoral.errors import RunEnded, Unavailable, UnknownDefinition
 from raftoral.ids import MANAGEMENT, RunId
-from raftoral.machines import events, execution, keys, lifecycle, outbox, queued, restored
+from raftoral.machines import (
+    encryption_keys,
+    events,
+    execution,
+    lifecycle,
+    outbox,
+    queued_runs,
+    restored_runs,
+)
 from raftoral.machines.commands import JOIN, Grant
-from raftoral.machines.step import found
+from raftoral.machines.context import found
 from raftoral.owner.core import RunOwner
 from raftoral.replay.effects.queues import Place
 from raftoral.security.keys import ID_BYTES, KEY_BYTES, KeyRing
@@ -180,7 +188,7 @@ class Holding(Operated):
     def _see(self, event: object) -> None:
         """Check an event of any member; after a restart a member repeats old ones."""
         if isinstance(event, events.Parked):
-            if restored.is_parked(event.run) and event.run.id not in self._parked:
+            if restored_runs.is_parked(event.run) and event.run.id not in self._parked:
                 self._parked.add(event.run.id)
                 self.count["restored runs parked"] += 1
                 self.events.after(self.random.random(), self._resume, event.run.id)
@@ -191,7 +199,7 @@ class Holding(Operated):
                 self._running.discard(run.id)
             elif run.paused == "operator":
                 if run.id not in self._paused_at:
-                    self.count["waiting runs paused"] += queued.is_withdrawn(run)
+                    self.count["waiting runs paused"] += queued_runs.is_withdrawn(run)
                     self._paused_at[run.id] = run.length
             elif (
                 run.length > self._paused_at.get(run.id, run.length) and run.id not in self._resumed
@@ -251,9 +259,9 @@ class Rotating(Operated):
         self.events.after(self.random.expovariate(4.0), self._operate)
         node, other = self.random.sample(sorted(self.nodes), 2)
         engine = self.engine_of(self.nodes[node])
-        if engine is None or len(keys.reports(engine.services.routing.topology, self.nodes)) < len(
-            self.nodes
-        ):
+        if engine is None or len(
+            encryption_keys.reports(engine.services.routing.topology, self.nodes)
+        ) < len(self.nodes):
             return  # The keys of first reports count as used.
         if self.random.random() < 0.15:
             self._merge(node, self._new_key())
@@ -279,7 +287,7 @@ class Rotating(Operated):
             if len(file) < len(everything):
                 self._merge(node, everything)
         for node, file in self._files.items():
-            if bytes.fromhex([*file][-1]) not in keys.active(state):
+            if bytes.fromhex([*file][-1]) not in encryption_keys.active(state):
                 return f"the newest key of node {node} is not active"
         return super()._unfinished()
 
@@ -320,9 +328,9 @@ def _any_node_suffices(_right: object) -> object:
 
 
 OPERATION_MUTANTS: Final = (
-    Mutant("resume skips the queue", queued, "is_withdrawn", _ignore_the_queue),
+    Mutant("resume skips the queue", queued_runs, "is_withdrawn", _ignore_the_queue),
     Mutant("a grant lifts a pause", execution, "_whole", _grant_lifts_a_pause),
     Mutant("a restored run does not park", RunOwner, "_may_repeat", _never_park),
     Mutant("a child does not inherit the mark", outbox, "encode", _unmarked_child),
-    Mutant("activate a key that one node has", keys, "shared", _any_node_suffices),
+    Mutant("activate a key that one node has", encryption_keys, "shared", _any_node_suffices),
 )

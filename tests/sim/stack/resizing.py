@@ -18,7 +18,7 @@ from tests.sim.stack.moving import MovingCluster
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from raftoral.machines.command import Command
+    from raftoral.machines.command_codec import Command
     from raftoral.runtime.engine import Engine
     from tests.sim.chaos import Chaos
     from tests.sim.cluster import Options

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from raftoral.codec import bare, pack
 from raftoral.errors import UsageError
-from raftoral.machines import setbacks
+from raftoral.machines.retry import causes
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
@@ -108,7 +108,7 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     back because of that, everything from the first of them on. What arrived from other runs meanwhile is
     kept. Compensations that failed are tried again before anything else is. `UsageError` if nothing of
     that would change how the run ends. A ``thorough`` retry, as all are from format 3 on, goes back to the
-    first of all failures that led to the end (`raftoral.machines.setbacks`).
+    first of all failures that led to the end (`raftoral.machines.retry.causes`).
     """
     last = events[-1]
     assert isinstance(last, RunEnded), "a run that has ended has an end"
@@ -136,13 +136,13 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     undone = {path for path, ok in compensated(events).items() if ok}
     if last.status == "failed":
         failure = _packed(last.value)
-        blame = setbacks.of_failed(
+        blame = causes.of_failed(
             events, undone, lambda value: _packed(value) == failure or _may_be(value, last.value)
         )
         place = min(blame.causes) if blame.causes else _unwound(events)
     else:
         _, place = _where(events, last)
-        blame = setbacks.of_stopped(events, undone, place)
+        blame = causes.of_stopped(events, undone, place)
     opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
     again: set[str] = set()
     handled: set[str] = set()
@@ -151,7 +151,7 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
         seen = place = _before_undone(events, place)
         while at > place:
             at -= 1
-            if not setbacks.is_failure(event := events[at]):
+            if not causes.is_failure(event := events[at]):
                 continue
             if at in blame.handled:
                 handled.add(event.path)

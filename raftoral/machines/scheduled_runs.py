@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import commands, layout, outbox, runs
+from raftoral.machines import commands, keyspace, outbox, runs
 from raftoral.machines.children import Parent, parent_of
 from raftoral.machines.outbox import Say
 
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
 
 # ------------------------------------------------------------------ in the schedule's group
 def add(step: Step, schedule: str, run_id: RunId, begun: int = 0) -> None:
     """Count a run as live until it reports its end; ``begun`` is the message that starts it, if any."""
-    step.txn.put(layout.scheduled_key(schedule, run_id), pack_record([begun, False]))
+    step.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
     ask(step, schedule, run_id)
 
 
@@ -37,7 +37,7 @@ def ask(step: Step, schedule: str, run_id: RunId) -> None:
 
 def remove(step: Step, schedule: str, run_id: str) -> bool:
     """Stop counting a run; return whether it was counted."""
-    key = layout.scheduled_key(schedule, run_id)
+    key = keyspace.scheduled_key(schedule, run_id)
     if step.txn.get(key) is None:
         return False
     step.txn.delete(key)
@@ -46,13 +46,13 @@ def remove(step: Step, schedule: str, run_id: str) -> bool:
 
 def first(reader: Reader, schedule: str) -> str:
     """Return the oldest of the runs; empty if there is none."""
-    prefix = layout.scheduled_key(schedule, "")
+    prefix = keyspace.scheduled_key(schedule, "")
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
 
 
 def close_all(step: Step, schedule: str, how: str) -> None:
     """Cancel or terminate the runs, each once."""
-    prefix = layout.scheduled_key(schedule, "")
+    prefix = keyspace.scheduled_key(schedule, "")
     for key, data in [*step.txn.scan(prefix)]:
         begun, is_closed = unpack_record(data)
         if not is_closed:
@@ -62,7 +62,7 @@ def close_all(step: Step, schedule: str, how: str) -> None:
 
 def ask_again(step: Step, schedule: str) -> None:
     """Ask all the runs once more, since a restored group may have lost the request."""
-    prefix = layout.scheduled_key(schedule, "")
+    prefix = keyspace.scheduled_key(schedule, "")
     for key, _ in [*step.txn.scan(prefix)]:
         ask(step, schedule, RunId(key[len(prefix) :].decode()))
 
@@ -70,8 +70,8 @@ def ask_again(step: Step, schedule: str) -> None:
 # ------------------------------------------------------------------ in the run's group
 def live_ids(reader: Reader, prefix: str) -> Iterator[str]:
     """Yield the ids of the live runs that start with a prefix."""
-    for key, _ in reader.scan(layout.LIVE + prefix.encode()):
-        yield key[len(layout.LIVE) :].decode()
+    for key, _ in reader.scan(keyspace.LIVE + prefix.encode()):
+        yield key[len(keyspace.LIVE) :].decode()
 
 
 def report_end(step: Step, command: commands.ReportEnd) -> Result:

@@ -200,7 +200,7 @@ def schedule_key(schedule: str) -> bytes:
 
 
 def scheduled_key(schedule: str, run_id: str) -> bytes:
-    """Return the key of a live run that a schedule counts; see `raftoral.machines.scheduled`."""
+    """Return the key of a live run that a schedule counts; see `raftoral.machines.scheduled_runs`."""
     return f"T/{schedule}/{run_id}".encode()
 
 

@@ -66,8 +66,8 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.joins import Branch, Join, check_size
-from raftoral.replay.outbox import Outbox
 from raftoral.replay.packing import UnreadableValue, call_bytes, end_bytes, failed_bytes, set_bytes
+from raftoral.replay.pending_events import Outbox
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.text import short
 from raftoral.replay.waits import (

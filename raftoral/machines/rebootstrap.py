@@ -13,16 +13,16 @@ from raftoral.errors import CorruptionError
 from raftoral.formats import NEWEST
 from raftoral.ids import NodeId
 from raftoral.machines import (
-    access,
     children,
-    keys,
-    layout,
+    encryption_keys,
+    keyspace,
     management,
     outbox,
-    queued,
+    queued_runs,
     queues,
     runs,
     schedules,
+    tokens,
 )
 from raftoral.machines.commands import AddNode, FormCluster
 from raftoral.registry import catalog
@@ -30,14 +30,14 @@ from raftoral.registry import catalog
 if TYPE_CHECKING:
     from raftoral.ids import Index
     from raftoral.kv import Transaction
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
 
 GAP: Final = 2**20
 """By how much numbers go on behind those that may have been given and are not known here."""
 
 _NODES: Final = b"n/"
 _GONE: Final = b"x/"
-_KEPT: Final = (*catalog.PREFIXES, access.REVOKED, management.CODEC, *keys.KEPT, _GONE)
+_KEPT: Final = (*catalog.PREFIXES, tokens.REVOKED, management.CODEC, *encryption_keys.KEPT, _GONE)
 """No tokens: some may have been revoked since the state was taken."""
 
 
@@ -70,10 +70,10 @@ def ask_again(step: Step) -> None:
     is told its end, and for its place in a queue; and messages get numbers that no group has seen.
     """
     txn = step.txn
-    txn.put(layout.LAST_MESSAGE, layout.u64(outbox.last(txn) + GAP))
+    txn.put(keyspace.LAST_MESSAGE, keyspace.u64(outbox.last(txn) + GAP))
     queues.end_runs(step)
     for run_id in list(runs.live_ids(txn)):
         children.ask_again(step, run_id)
-        queued.ask_again(step, run_id)
+        queued_runs.ask_again(step, run_id)
     for schedule in list(schedules.by_id(txn)):
         schedules.ask_again(step, schedule)

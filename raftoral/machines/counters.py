@@ -10,9 +10,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
-from raftoral.machines import layout
+from raftoral.machines import keyspace
+from raftoral.replay.describe import step_name
 from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, decode
-from raftoral.replay.wording import step_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.runs import Run
 
-CURSOR: Final = layout.count_key("cursor")
+CURSOR: Final = keyspace.count_key("cursor")
 ALL: Final = b"\xff"
 """The cursor when all runs are counted."""
 _TOTALS: Final = "total/"
-_CAUSES: Final = layout.count_key("cause/")
-_RUNS_OF_CAUSE: Final = layout.count_key("runs/")
-_CAUSE_OF_RUN: Final = layout.count_key("run/")
+_CAUSES: Final = keyspace.count_key("cause/")
+_RUNS_OF_CAUSE: Final = keyspace.count_key("runs/")
+_CAUSE_OF_RUN: Final = keyspace.count_key("run/")
 
 EVENTS_SEARCHED: Final = 200
 """How far before its end a history is searched for the step that failed."""
@@ -45,9 +45,9 @@ class Cause(NamedTuple):
 def add(txn: Transaction, run: Run, more: int) -> None:
     """Count a run that comes (1) or goes (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
-    if cursor is None or layout.list_key(layout.EVERYTHING, run.started_at, run.id) > cursor:
+    if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
-    layout.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", more)
+    keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", more)
     if run.status in ("failed", "parked", "paused"):
         (_enter if more > 0 else _leave)(txn, run)
 
@@ -58,11 +58,11 @@ def _enter(txn: Transaction, run: Run) -> None:
         detail, event = failure(txn, run)
         step = "" if event is None else step_name(event)
     cause = pack_record([run.status, run.name, run.version, step, detail])
-    since = run.ended_at or layout.number_of(txn.get(layout.CLOCK))
-    entry = cause + layout.u64(since)
+    since = run.ended_at or keyspace.number_of(txn.get(keyspace.CLOCK))
+    entry = cause + keyspace.u64(since)
     txn.put(_CAUSE_OF_RUN + run.id.encode(), entry)
     txn.put(_RUNS_OF_CAUSE + entry + run.id.encode(), b"")
-    txn.put(_CAUSES + cause, layout.u64(layout.number_of(txn.get(_CAUSES + cause)) + 1))
+    txn.put(_CAUSES + cause, keyspace.u64(keyspace.number_of(txn.get(_CAUSES + cause)) + 1))
 
 
 def _leave(txn: Transaction, run: Run) -> None:
@@ -71,8 +71,8 @@ def _leave(txn: Transaction, run: Run) -> None:
     txn.delete(_CAUSE_OF_RUN + run.id.encode())
     txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
     key = _CAUSES + entry[:-8]
-    if left := layout.number_of(txn.get(key)) - 1:
-        txn.put(key, layout.u64(left))
+    if left := keyspace.number_of(txn.get(key)) - 1:
+        txn.put(key, keyspace.u64(left))
     else:
         txn.delete(key)
 
@@ -81,8 +81,8 @@ def failure(
     reader: Reader, run: Run
 ) -> tuple[str, ActivityEnded | ChildEnded | CallbackEnded | None]:
     """Return the name of the error of a failed run, and the end of the step that had it first, if one had."""
-    stored = reader.scan(layout.history_prefix(run.id, run.generation), reverse=True)
-    events: Iterator[Any] = (decode(data[layout.STAMP_BYTES :]) for _, data in stored)
+    stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
+    events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     name = next(events).value[0]
     for event in islice(events, EVENTS_SEARCHED):
         has_failed = type(event) in (ActivityEnded, ChildEnded, CallbackEnded) and not event.ok
@@ -93,17 +93,17 @@ def failure(
 
 def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
     """Return the number of runs for each status, workflow and version; complete once the cursor is `ALL`."""
-    prefix, found = layout.count_key(_TOTALS), {}
+    prefix, found = keyspace.count_key(_TOTALS), {}
     for key, data in reader.scan(prefix):
         status, version, name = key[len(prefix) :].decode().split("/", 2)
-        found[status, name, int(version)] = layout.number_of(data)
+        found[status, name, int(version)] = keyspace.number_of(data)
     return found
 
 
 def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:
     """Yield each cause with its number of runs; those of failed runs come first."""
     for key, data in reader.scan(_CAUSES):
-        yield Cause(*unpack_record(key[len(_CAUSES) :])), layout.number_of(data)
+        yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)
 
 
 def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
@@ -111,4 +111,4 @@ def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
     prefix = _RUNS_OF_CAUSE + pack_record([*cause])
     for key, _ in reader.scan(prefix):
         rest = key[len(prefix) :]
-        yield layout.number_of(rest[:8]), rest[8:].decode()
+        yield keyspace.number_of(rest[:8]), rest[8:].decode()

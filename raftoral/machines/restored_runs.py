@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import layout, outbox, runs
+from raftoral.machines import keyspace, outbox, runs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,10 +29,10 @@ _PERIOD: Final = b"R"
 
 def mark_runs(txn: Transaction) -> Iterator[None]:
     """Mark the live runs of a group. Yields after each batch, so that the caller can flush it."""
-    start = layout.LIVE
-    while keys := [key for key, _ in islice(txn.scan(layout.LIVE, start), BATCH)]:
+    start = keyspace.LIVE
+    while keys := [key for key, _ in islice(txn.scan(keyspace.LIVE, start), BATCH)]:
         for key in keys:
-            run = runs.find(txn, RunId(key.removeprefix(layout.LIVE).decode()))
+            run = runs.find(txn, RunId(key.removeprefix(keyspace.LIVE).decode()))
             assert run is not None, "an index names a run that is not there"
             runs.put(txn, run._replace(restored=True), run)
         start = keys[-1] + b"\0"
@@ -52,7 +52,9 @@ def mark_starts(txn: Transaction, until: Millis) -> Iterator[None]:
     while batch := [*islice(outbox.messages(txn, start), BATCH)]:
         for number, message in batch:
             if isinstance(message, outbox.Begin):
-                txn.put(layout.message_key(number), outbox.encode(replace(message, restored=True)))
+                txn.put(
+                    keyspace.message_key(number), outbox.encode(replace(message, restored=True))
+                )
         start = batch[-1][0] + 1
         yield
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.codec import pack_record, unpack_record
-from raftoral.machines import layout, search
-from raftoral.machines.step import Refused
+from raftoral.machines import keyspace, search
+from raftoral.machines.context import Refused
 from raftoral.replay.history import AttemptFailed, encode, is_beside, is_kind
 
 if TYPE_CHECKING:
     from raftoral.kv import Transaction
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.replay.history import ActivityEnded, CellSet, HeartbeatNoted, TimerStarted
 
 
@@ -29,22 +29,22 @@ def cell_set(step: Step, run: Run, event: CellSet) -> Run:
 
 def timer_set(step: Step, run: Run, event: TimerStarted) -> Run:
     """Set a timer."""
-    step.txn.put(layout.timer_key(run.id, event.path), layout.u64(event.due))
+    step.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
     return run
 
 
 def check_fired(step: Step, run: Run, path: str) -> None:
     """Refuse a timer that is not set, or not due."""
-    due = step.txn.get(layout.timer_key(run.id, path))
+    due = step.txn.get(keyspace.timer_key(run.id, path))
     if due is None:
         raise Refused("stale", f"no timer `{path}` is set")
-    if layout.number_of(due) > step.now:
+    if keyspace.number_of(due) > step.now:
         raise Refused("early", f"timer `{path}` is not due yet")
 
 
 def timer_over(txn: Transaction, run: Run, path: str) -> None:
     """Drop a timer, if it is there."""
-    txn.delete(layout.timer_key(run.id, path))
+    txn.delete(keyspace.timer_key(run.id, path))
 
 
 def attempt_failed(step: Step, run: Run, event: AttemptFailed) -> Run:
@@ -57,19 +57,19 @@ def attempt_failed(step: Step, run: Run, event: AttemptFailed) -> Run:
 
 def heartbeat_noted(step: Step, run: Run, event: HeartbeatNoted) -> Run:
     """Keep the last heartbeat of an attempt, next to the failure of the attempt before."""
-    known = step.txn.get(layout.attempts_key(run.id, event.path))
+    known = step.txn.get(keyspace.attempts_key(run.id, event.path))
     events = [] if known is None else unpack_record(known)
     failed = [data for data in events if is_kind(data, AttemptFailed)]
     return _keep_beside(step.txn, run, event.path, [*failed, encode(event, floats=True)])
 
 
 def _keep_beside(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
-    txn.put(layout.attempts_key(run.id, path), pack_record(events))
+    txn.put(keyspace.attempts_key(run.id, path), pack_record(events))
     return run._replace(beside=run.beside + 1)
 
 
 def attempt_over(step: Step, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Forget what was kept beside the history of a step."""
     if run.beside:
-        step.txn.delete(layout.attempts_key(run.id, event.path))
+        step.txn.delete(keyspace.attempts_key(run.id, event.path))
     return run

@@ -8,15 +8,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack_record, unpack_record
-from raftoral.machines import layout
+from raftoral.machines import keyspace
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Result
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
-KEEPS_OWNERS: Final = layout.count_key("owners")
+KEEPS_OWNERS: Final = keyspace.count_key("owners")
 KEPT: Final = 32
 """How many owners and how many actions a run remembers: the newest."""
 
@@ -29,7 +29,7 @@ def keep_owners(step: Step, _command: object) -> Result:
 
 def owners(reader: Reader, run: Run) -> list[Any]:
     """Return ``[position, node, at]`` for each owner of a run, the present one last."""
-    data = reader.get(layout.run_prefix(run.id) + b"o")
+    data = reader.get(keyspace.run_prefix(run.id) + b"o")
     return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
 
 
@@ -40,8 +40,8 @@ def note_owner(txn: Transaction, new: Run, old: Run) -> None:
     is_anew = new.keys != old.keys
     found = [] if is_anew else [each for each in owners(txn, old) if each[0] <= new.length]
     if not found or found[-1][1] != new.owner:
-        found.append([new.length, new.owner, layout.number_of(txn.get(layout.CLOCK))])
-    key = layout.run_prefix(new.id) + b"o"
+        found.append([new.length, new.owner, keyspace.number_of(txn.get(keyspace.CLOCK))])
+    key = keyspace.run_prefix(new.id) + b"o"
     if len(found) > 1 or (found[0][0] and not is_anew):
         txn.put(key, pack_record(found[-KEPT:]))
     else:
@@ -50,11 +50,11 @@ def note_owner(txn: Transaction, new: Run, old: Run) -> None:
 
 def actions(reader: Reader, run_id: str) -> list[Any]:
     """Return ``[at, who, what]`` for each request that changed a run and had a name, the oldest first."""
-    data = reader.get(layout.run_prefix(run_id) + b"b")
+    data = reader.get(keyspace.run_prefix(run_id) + b"b")
     return [] if data is None else unpack_record(data)
 
 
 def note_action(step: Step, run_id: str, who: str, what: str) -> None:
     """Note who has just changed a run."""
     found = [*actions(step.txn, run_id), [step.now, who[:200], what]]
-    step.txn.put(layout.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))
+    step.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import VALUE_BYTES_MAX, unpack
 from raftoral.errors import CorruptionError, LimitExceeded, RaftoralError, UsageError
-from raftoral.machines import removed, runs
+from raftoral.machines import purged_runs, runs
 from raftoral.machines.placement import slot_of
 from raftoral.replay.history import sealed_in
 
@@ -45,7 +45,7 @@ def found(step: Step, run_id: RunId) -> Run:
     """Return a run, or refuse."""
     run = runs.find(step.txn, run_id)
     if run is None:
-        raise Refused(*removed.absence(step.txn, run_id))
+        raise Refused(*purged_runs.absence(step.txn, run_id))
     return run
 
 

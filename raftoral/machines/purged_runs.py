@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import Millis, RunId
-from raftoral.machines import layout
+from raftoral.machines import keyspace
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -56,33 +56,33 @@ def remember(txn: Transaction, run: Run) -> None:
     work, request = work_of(run.name, run.input_hash), digest(run.request)
     free_at = Millis(run.ended_age + run.id_retention)
     known = Removed(work, request, run.status, run.generation, free_at)
-    txn.put(layout.REMOVED_IDS + _mark(run.id), pack_record(known))
-    txn.put(layout.FREE_IDS + layout.u64(free_at) + _mark(run.id), b"")
+    txn.put(keyspace.REMOVED_IDS + _mark(run.id), pack_record(known))
+    txn.put(keyspace.FREE_IDS + keyspace.u64(free_at) + _mark(run.id), b"")
 
 
 def find(reader: Reader, run_id: RunId) -> Removed | None:
     """Return what is known of a run that was removed, or None."""
-    data = reader.get(layout.REMOVED_IDS + _mark(run_id))
+    data = reader.get(keyspace.REMOVED_IDS + _mark(run_id))
     return None if data is None else Removed(*unpack_record(data))
 
 
 def free(txn: Transaction, run_id: RunId, known: Removed) -> None:
     """Remove the record of a removed run, so that its id is free again."""
-    _free(txn, layout.u64(known.free_at) + _mark(run_id))
+    _free(txn, keyspace.u64(known.free_at) + _mark(run_id))
 
 
 def free_old(txn: Transaction, age: Millis, limit: int) -> int:
     """Forget at most ``limit`` runs whose time is over; return how many."""
-    keys = (key[len(layout.FREE_IDS) :] for key, _ in txn.scan(layout.FREE_IDS))
-    old = list(takewhile(lambda key: layout.number_of(key[:8]) <= age, islice(keys, limit)))
+    keys = (key[len(keyspace.FREE_IDS) :] for key, _ in txn.scan(keyspace.FREE_IDS))
+    old = list(takewhile(lambda key: keyspace.number_of(key[:8]) <= age, islice(keys, limit)))
     for key in old:
         _free(txn, key)
     return len(old)
 
 
 def _free(txn: Transaction, key: bytes) -> None:
-    txn.delete(layout.FREE_IDS + key)
-    txn.delete(layout.REMOVED_IDS + key[8:])
+    txn.delete(keyspace.FREE_IDS + key)
+    txn.delete(keyspace.REMOVED_IDS + key[8:])
 
 
 def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:

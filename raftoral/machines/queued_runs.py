@@ -21,8 +21,8 @@ from raftoral.machines.outbox import Say
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
 
 REASON: Final = "it waits in queue "

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.machines import children, layout, queued, retention, runs
+from raftoral.machines import children, keyspace, queued_runs, retention, runs
 from raftoral.machines.events import Settled, Warned
 from raftoral.replay import history
 from raftoral.replay.history import RunEnded, encode
@@ -17,8 +17,8 @@ from raftoral.replay.history import RunEnded, encode
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
 
 
 def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded | None:
@@ -76,9 +76,9 @@ def ended(step: Step, run: Run, event: RunEnded) -> Run:
     A run that did not complete keeps its mailboxes: retried, it finds what it had not taken.
     """
     mail = (b"m/", b"u/") if event.status == "completed" else ()
-    layout.clear_sections(step.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
+    keyspace.clear_sections(step.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
     children.leave_all(step, run)
-    queued.leave(step, run)
+    queued_runs.leave(step, run)
     run = children.tell(step, run, event)
     return run._replace(
         status=event.status,

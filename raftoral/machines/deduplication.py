@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
-from raftoral.machines.step import Refused
+from raftoral.machines.context import Refused
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.machines.base import Result
-    from raftoral.machines.step import Step
+    from raftoral.machines.context import Step
 
 REQUESTS_KEPT: Final = 64
 """How many answers are kept of a run or a schedule; a copy behind so many others is a new request."""

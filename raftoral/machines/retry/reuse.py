@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import bare, pack_record, unpack_record
-from raftoral.machines import layout
+from raftoral.machines import keyspace
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import (
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
+    from raftoral.machines.context import Step
     from raftoral.machines.runs import Run
-    from raftoral.machines.step import Step
     from raftoral.replay.history import Event
 
 
@@ -51,7 +51,7 @@ EVERY_OTHER = ""
 
 
 def _find(reader: Reader, run_id: RunId, path: str) -> Known | None:
-    data = reader.get(layout.again_key(run_id, path))
+    data = reader.get(keyspace.again_key(run_id, path))
     return None if data is None else Known(*unpack_record(data))
 
 
@@ -91,7 +91,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
     """Return all events that `answer_of` and `parts_of` can give."""
     if run.keys == run.generation:
         return []
-    prefix = layout.again_key(run.id, "")
+    prefix = keyspace.again_key(run.id, "")
     found = (
         data if b"\0" in key[len(prefix) :] else Known(*unpack_record(data)).answer
         for key, data in reader.scan(prefix)
@@ -100,7 +100,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:
-    return layout.again_key(run.id, f"{path}\0")
+    return keyspace.again_key(run.id, f"{path}\0")
 
 
 def keep_parts(
@@ -108,7 +108,7 @@ def keep_parts(
 ) -> None:
     """Keep the parts of the steps that a retry does again, but not what led to a failure."""
     for path in undone:
-        layout.clear(step.txn, _parts_prefix(run, path))
+        keyspace.clear(step.txn, _parts_prefix(run, path))
     over = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
     for event in old:
         match event:
@@ -179,4 +179,4 @@ def renew_keys(step: Step, run: Run, kept: Iterable[Event]) -> None:
 
 
 def _put(step: Step, run: Run, path: str, known: Known) -> None:
-    step.txn.put(layout.again_key(run.id, path), pack_record(known))
+    step.txn.put(keyspace.again_key(run.id, path), pack_record(known))
