@@ -16,9 +16,9 @@ import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raftoral.api.access import PEER, Peer
+from raftoral.at_fork import close_in_forks
 from raftoral.convert import to_json
 from raftoral.errors import UsageError
-from raftoral.forks import close_in_forks
 from raftoral.security.tls import TlsFiles, Watched, https_context
 from raftoral.transport.addresses import is_loopback
 from raftoral.transport.users import stranger

@@ -21,8 +21,8 @@ import uvicorn
 
 from raftoral.api.app import application
 from raftoral.api.connections import Door, Handshake, Https, Protocol
+from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
-from raftoral.forks import close_in_forks
 from raftoral.transport import unix
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import ACCEPTED_AT_ONCE, connections_max

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, leaves_to_subcommand
-from raftoral.storage.room import in_words
+from raftoral.storage.disk_space import in_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -6,7 +6,6 @@ declares. Everything public is named here.
 
 from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import AS_STORED, BARE, is_text
-from raftoral.convert.earlier import EARLIER_VALUES
 from raftoral.convert.exact import EXACT_VALUES, Values, result_as
 from raftoral.convert.hints import (
     flow_result,
@@ -20,9 +19,10 @@ from raftoral.convert.hints import (
 )
 from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
 from raftoral.convert.places import Unreadable
-from raftoral.convert.reading import copied, fits, from_plain
-from raftoral.convert.storing import holds_objects, is_from_elsewhere
-from raftoral.convert.writing import check_declared, register_type, to_plain
+from raftoral.convert.plain import EARLIER_VALUES
+from raftoral.convert.plain_decode import copied, fits, from_plain
+from raftoral.convert.plain_encode import check_declared, register_type, to_plain
+from raftoral.convert.tagged_encode import holds_objects, is_from_elsewhere
 
 __all__ = [
     "AS_STORED",

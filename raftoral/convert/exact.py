@@ -1,6 +1,6 @@
 """The round trip: a value comes back equal and of the same type, or is refused before it is stored.
 
-`Values` is what every way into and out of a run uses. `raftoral.convert.earlier` has the same methods for
+`Values` is what every way into and out of a run uses. `raftoral.convert.plain` has the same methods for
 runs that an earlier release started.
 """
 
@@ -20,8 +20,8 @@ from raftoral.convert.classes import AS_STORED, BARE, custom_of
 from raftoral.convert.hints import UNRESOLVED
 from raftoral.convert.layouts import COMPUTED, layout_of
 from raftoral.convert.places import Unfit, Unreadable, step_to
-from raftoral.convert.restoring import ENTERING, LENIENT, STRICT, reader_of
-from raftoral.convert.storing import Writer, holds_objects
+from raftoral.convert.tagged_decode import ENTERING, LENIENT, STRICT, reader_of
+from raftoral.convert.tagged_encode import Writer, holds_objects
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.tagged import (
     BUILTIN,

@@ -18,8 +18,8 @@ from raftoral import textfiles
 from raftoral.codec import VALUE_DEPTH_MAX
 from raftoral.convert.classes import custom_of
 from raftoral.convert.hints import bare, hints_of
-from raftoral.convert.reading import fits
-from raftoral.convert.writing import in_order, to_plain
+from raftoral.convert.plain_decode import fits
+from raftoral.convert.plain_encode import in_order, to_plain
 from raftoral.errors import InvalidInput
 from raftoral.tagged import HIDDEN, JsonNumber, Tagged, payload_of, without
 from raftoral.values import Money, Value, format_span, parse_span

@@ -18,7 +18,7 @@ from raftoral.convert.hints import hints_of
 from raftoral.convert.json import relaxed
 from raftoral.convert.layouts import arguments_of, is_root, layout_of, with_arguments
 from raftoral.convert.places import Unfit, step_to
-from raftoral.convert.reading import from_plain
+from raftoral.convert.plain_decode import from_plain
 from raftoral.errors import InvalidInput
 from raftoral.tagged import BUILTIN, NUMBER, Tagged, outer_tag
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from raftoral.codec import VALUE_BYTES_MAX, pack_value
 from raftoral.convert import result_as, to_plain
 from raftoral.convert.annotations import written
-from raftoral.convert.storing import holds_objects
+from raftoral.convert.tagged_encode import holds_objects
 from raftoral.errors import Cancelled, CorruptionError, InvalidInput, LimitExceeded, WorkflowFailed
 from raftoral.replay.frames import entry_package, own_frames
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of

@@ -18,10 +18,10 @@ from raftoral.groups.clock import SystemClock
 from raftoral.ids import NodeId
 from raftoral.runtime.execution.watchdog import Watchdog
 from raftoral.storage.base import MigrationNeeded
+from raftoral.storage.disk_space import Room, room_of
 from raftoral.storage.folder import Claim
 from raftoral.storage.memory import MemoryNodeStore
 from raftoral.storage.rocks import RocksNodeStore
-from raftoral.storage.room import Room, room_of
 from raftoral.transport.base import Local, Transport
 from raftoral.transport.tcp import TcpTransport
 

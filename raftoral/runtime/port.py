@@ -9,7 +9,7 @@ from raftoral.errors import ProposalDropped, UnknownDefinition
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import runs
 from raftoral.registry import catalog
-from raftoral.storage.room import Level
+from raftoral.storage.disk_space import Level
 
 if TYPE_CHECKING:
     from collections.abc import Callable

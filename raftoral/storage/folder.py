@@ -28,8 +28,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+from raftoral.at_fork import close_in_forks
 from raftoral.errors import StorageFailed, UsageError
-from raftoral.forks import close_in_forks
 from raftoral.storage.records import corruption
 from raftoral.system import (
     HAS_FDATASYNC,

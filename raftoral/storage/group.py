@@ -22,8 +22,8 @@ from raftoral.ids import NOBODY, GroupId, Index, NodeId, Term
 from raftoral.kv import Overlay, prefix_end
 from raftoral.raft.messages import ConfState, EntryKind, HardState, Snapshot, SnapshotMeta
 from raftoral.storage import records
-from raftoral.storage.fronts import Fronts
 from raftoral.storage.log import StoredLog
+from raftoral.storage.range_cache import Fronts
 from raftoral.storage.snapshots import SnapshotExport, SnapshotImport
 
 if TYPE_CHECKING:

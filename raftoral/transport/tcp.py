@@ -20,8 +20,8 @@ import select
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.at_fork import close_in_forks
 from raftoral.errors import PeerError, Unavailable, UsageError
-from raftoral.forks import close_in_forks
 from raftoral.ids import NOBODY, Millis, NodeId
 from raftoral.transport.addresses import split_address
 from raftoral.transport.base import REMOVED, Handler, Local

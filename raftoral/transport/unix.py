@@ -11,8 +11,8 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
-from raftoral.forks import close_in_forks
 from raftoral.system import IS_UNIX, require_unix
 
 UNIX: Final = "unix:"

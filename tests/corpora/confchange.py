@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.ids import Index, NodeId
-from raftoral.raft.describe import describe_conf
 from raftoral.raft.membership import Change, ConfChangeError, Membership
 from raftoral.raft.messages import ConfOp
 from tests.corpora.tally import Tally, data_files
+from tests.raft.describe import describe_conf
 
 if TYPE_CHECKING:
     from pathlib import Path

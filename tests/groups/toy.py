@@ -13,8 +13,8 @@ from raftoral.ids import GroupId, Index, Millis, NodeId, Term
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.transport.base import Local
-from raftoral.transport.memory import MemoryNetwork
 from tests import virtual
+from tests.transport.memory import MemoryNetwork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftoral.groups.group import Group
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Event, Result
-    from raftoral.transport.memory import MemoryTransport
+    from tests.transport.memory import MemoryTransport
 
 G1, G2 = GroupId(1), GroupId(2)
 WALL = 1_700_000_000_000

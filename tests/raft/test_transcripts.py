@@ -15,11 +15,11 @@ import pytest
 
 from raftoral.errors import RaftoralError
 from raftoral.ids import Index, NodeId, Term
-from raftoral.raft.describe import describe_message, describe_ready, describe_status
 from raftoral.raft.messages import ConfChange, ConfState, SnapshotMeta, Transition
 from raftoral.raft.node import Config, RawNode
 from tests import transcript
 from tests.corpora.confchange import parse_changes
+from tests.raft.describe import describe_message, describe_ready, describe_status
 from tests.raft.network import NOTHING, Member, MemoryLog
 
 if TYPE_CHECKING:

@@ -37,9 +37,9 @@ from raftoral.runtime.handlers import LocalTransport
 from raftoral.runtime.parts import Parts
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore, MemoryView
 from raftoral.transport.base import Local
-from raftoral.transport.memory import MemoryNetwork, MemoryTransport
 from tests import virtual
 from tests.sim.stack.process import Unwatched
+from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 RUNS, STEPS, TICK_S = 100, 10, 0.05
 BUDGET = {"calls": 310, "decodes": 5, "keys written": 3, "scans": 0.4, "syncs": 0.02}

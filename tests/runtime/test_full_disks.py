@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, workflow
 from raftoral.errors import DiskFull, StorageFailed
-from raftoral.storage.room import GIB, Level, Room
+from raftoral.storage.disk_space import GIB, Level, Room
 from tests.bench.processes import free_port
 
 if TYPE_CHECKING:

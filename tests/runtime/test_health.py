@@ -10,7 +10,7 @@ import pytest
 from raftoral.ids import Millis
 from raftoral.runtime.monitoring.health import Seen, Told, survives, warnings_of
 from raftoral.runtime.views import GroupView, NodeView, WarningView
-from raftoral.storage.room import GIB
+from raftoral.storage.disk_space import GIB
 
 DAY = 86_400_000
 NOW = Millis(1_000 * DAY)

@@ -12,7 +12,7 @@ import pytest
 from raftoral.ids import GroupId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines.keyspace import u64
-from raftoral.storage import fronts
+from raftoral.storage import range_cache
 from raftoral.storage.rocks import RocksNodeStore
 
 
@@ -21,7 +21,7 @@ class _Tombstones:
 
     def __init__(self):
         self.keys, self.values, self.stepped = [], {}, 0
-        self.fronts = fronts.Fronts()
+        self.fronts = range_cache.Fronts()
 
     def write(self, key, value):
         if key not in self.values:
@@ -64,8 +64,8 @@ def test_a_queue_steps_over_no_more_tombstones_than_it_has_calls(reverse, backlo
 @pytest.mark.parametrize("seed", range(20))
 def test_scans_yield_the_same_with_fronts(seed, monkeypatch):
     """Whatever is written, dropped and paused in between."""
-    monkeypatch.setattr(fronts, "KEYS_MAX", 1 + seed % 5)
-    monkeypatch.setattr(fronts, "FRONTS_MAX", 2 + seed)
+    monkeypatch.setattr(range_cache, "KEYS_MAX", 1 + seed % 5)
+    monkeypatch.setattr(range_cache, "FRONTS_MAX", 2 + seed)
     disk, model, random, paused = _Tombstones(), MemoryKeyValue(), Random(seed), []
 
     def word(least, most):
@@ -101,7 +101,7 @@ def test_a_group_does_not_ask_the_disk_for_a_range_that_it_has_emptied(tmp_path,
         store.flush(sync=False)
         assert [*group.machine.scan(b"x/")] == [(b"x/" + u64(number), b"message")]
     store.close()
-    assert len(scans) == fronts.SCANS_BEFORE + 1
+    assert len(scans) == range_cache.SCANS_BEFORE + 1
 
 
 def test_rocksdb_keeps_its_options_after_a_restart(tmp_path):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.errors import StorageFailed
-from raftoral.storage.room import GIB, MIB, Level, Room, group_level, in_words, room_of
+from raftoral.storage.disk_space import GIB, MIB, Level, Room, group_level, in_words, room_of
 
 if TYPE_CHECKING:
     from pathlib import Path

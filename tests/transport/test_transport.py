@@ -24,8 +24,8 @@ from raftoral.transport import connection, tcp
 from raftoral.transport.base import Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Decoder, Frame, Kind, encode, frame_of
 from raftoral.transport.handshake import objection
-from raftoral.transport.memory import MemoryNetwork, MemoryTransport
 from raftoral.transport.tcp import TcpTransport
+from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import DiskFull, RaftoralError, StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.storage.room import Level, Room, group_level, in_words
+from raftoral.storage.disk_space import Level, Room, group_level, in_words
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine

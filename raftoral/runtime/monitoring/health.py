@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import encryption_keys
 from raftoral.runtime.views import WarningView
-from raftoral.storage.room import Level, Room, in_words
+from raftoral.storage.disk_space import Level, Room, in_words
 from raftoral.values import instant_of, millis_of
 
 if TYPE_CHECKING:

@@ -37,7 +37,7 @@ from raftoral.convert.layouts import (
     with_arguments,
 )
 from raftoral.convert.places import Unfit, step_to
-from raftoral.convert.storing import FACTORIES, holds_objects
+from raftoral.convert.tagged_encode import FACTORIES, holds_objects
 from raftoral.errors import UsageError
 from raftoral.tagged import (
     BUILTIN,

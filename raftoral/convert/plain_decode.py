@@ -22,7 +22,7 @@ from raftoral.codec import pack, unpack
 from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import AS_STORED, BARE, custom_of, is_text
 from raftoral.convert.hints import bare, has_fields, hints_of, type_text
-from raftoral.convert.writing import to_plain
+from raftoral.convert.plain_encode import to_plain
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.values import Money
 

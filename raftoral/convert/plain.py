@@ -17,8 +17,8 @@ from raftoral.convert.exact import Values
 from raftoral.convert.hints import ALL_OR_NOTHING
 from raftoral.convert.json import relaxed
 from raftoral.convert.layouts import is_default, layout_of
-from raftoral.convert.reading import copied, fits, from_plain
-from raftoral.convert.writing import check_declared, to_plain
+from raftoral.convert.plain_decode import copied, fits, from_plain
+from raftoral.convert.plain_encode import check_declared, to_plain
 from raftoral.errors import InvalidInput
 from raftoral.tagged import IMPLIED, agree, flat, tagged
 
