@@ -133,7 +133,7 @@ def restore(file: File, data: NewData, name: Name = "") -> None:
     Other nodes join it with empty data folders.
     """
     from raftoral.errors import CorruptionError, PeerError
-    from raftoral.runtime.backup.refounding import make_folder
+    from raftoral.runtime.backup.rebootstrap import make_folder
 
     with _reading(file, "restoring") as reader:
         try:
@@ -168,8 +168,8 @@ def recover(
     This first shows what is left and what may be lost, and changes nothing. With --force-new-cluster, the folder
     becomes that of the first node of a new cluster. Stop all nodes of the old one before.
     """
+    from raftoral.runtime.backup.rebootstrap import check_free
     from raftoral.runtime.backup.recovery import Recovery
-    from raftoral.runtime.backup.refounding import check_free
 
     made, old = (data.with_name(data.name + end) for end in (".recovered", ".before-recovery"))
     for folder in (made, old):

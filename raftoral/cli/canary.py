@@ -111,7 +111,7 @@ def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
 def _failures(view: ComparisonView) -> Iterator[str]:
     from shlex import quote
 
-    from raftoral.runtime.why import plural
+    from raftoral.runtime.explanations import plural
 
     for each in view.only_in_canary[:10]:
         what = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)

@@ -277,7 +277,7 @@ def show(
 def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
     """Yield what a reader looks for first: the status, its cause, and the commands that help."""
     from raftoral.cli import render
-    from raftoral.runtime.why import why
+    from raftoral.runtime.explanations import why
 
     yield "run", view.id
     yield "workflow", f"{view.name} version {view.version}"
@@ -330,8 +330,8 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
     """Yield the runs below one as an indented tree. Completed ones are left out first, and are not expanded."""
     from raftoral.errors import RaftoralError
     from raftoral.replay.history import ChildEnded, decode, is_kind
+    from raftoral.runtime.explanations import why
     from raftoral.runtime.history.rhx import requests
-    from raftoral.runtime.why import why
 
     try:
         view = http.history(run_id)

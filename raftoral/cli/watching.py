@@ -12,7 +12,7 @@ from raftoral.cli import render
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client
 from raftoral.errors import Unavailable
 from raftoral.runtime.canary_views import rollback_line
-from raftoral.runtime.why import cause_line, headline, took, why
+from raftoral.runtime.explanations import cause_line, headline, took, why
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,7 +7,7 @@ from shlex import join
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
-from raftoral.runtime.why import plural
+from raftoral.runtime.explanations import plural
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from raftoral.console import actions
 from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable, UsageError
 from raftoral.runtime.canary_views import pinned_callers
+from raftoral.runtime.explanations import Why, awaited, main_step, plural
 from raftoral.runtime.schedules.calendars import Calendar
-from raftoral.runtime.why import Why, awaited, main_step, plural
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:

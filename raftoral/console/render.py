@@ -15,7 +15,7 @@ import jinja2
 
 from raftoral.console import actions, pages
 from raftoral.lang.lexer import pieces
-from raftoral.runtime import canary_views, why
+from raftoral.runtime import canary_views, explanations
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -55,10 +55,19 @@ def _environment() -> jinja2.Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    made.filters |= {"segment": actions.segment, "took": why.took, "plural": why.plural}
+    made.filters |= {
+        "segment": actions.segment,
+        "took": explanations.took,
+        "plural": explanations.plural,
+    }
     made.filters |= {"number": "{:,}".format, "percent": "{:.2%}".format, "instant": instant_of}
     made.globals.update(
-        words=why, actions=actions, pages=pages, painted=painted, bars=bars, address=address
+        words=explanations,
+        actions=actions,
+        pages=pages,
+        painted=painted,
+        bars=bars,
+        address=address,
     )
     made.globals["canaries"] = canary_views
     made.globals["stamp"] = sha256(b"".join(assets().values())).hexdigest()[:8]

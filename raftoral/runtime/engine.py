@@ -34,17 +34,19 @@ from raftoral.registry.loader import Loader
 from raftoral.runtime.base.backpressure import lanes
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import joining
-from raftoral.runtime.cluster.admission import Admission
-from raftoral.runtime.cluster.conditions import Condition
+from raftoral.runtime.cluster.join_handler import Admission
 from raftoral.runtime.cluster.keys import Keys
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.names import Names
+from raftoral.runtime.cluster.node_reports import Condition
+from raftoral.runtime.cluster.registration import deploy_all, settle_in, until_copied
 from raftoral.runtime.cluster.seeds import Seeds
-from raftoral.runtime.cluster.settling_in import deploy_all, settle_in, until_copied
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
+from raftoral.runtime.environment import Parts, real_parts
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
 from raftoral.runtime.execution.threads import is_exiting
+from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.monitoring.handovers import serve_busy
 from raftoral.runtime.monitoring.health import Told
 from raftoral.runtime.monitoring.state import (
@@ -57,8 +59,6 @@ from raftoral.runtime.monitoring.state import (
     waiting_for,
     warnings_now,
 )
-from raftoral.runtime.parts import Parts, real_parts
-from raftoral.runtime.port import GroupPort
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
 from raftoral.security.keys import KeyRing

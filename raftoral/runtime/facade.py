@@ -23,7 +23,7 @@ from raftoral.replay.effects import Queue, Workflow
 from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
 from raftoral.runtime.operations.arguments import arguments_of, checked, instance_of, seconds
-from raftoral.runtime.pages import Cursors, Page, place_of
+from raftoral.runtime.pagination import Cursors, Page, place_of
 from raftoral.runtime.runs import Run, result_kind
 from raftoral.security.tokens import digest_of, new_token
 from raftoral.textfiles import NotText, read_text

@@ -23,7 +23,7 @@ from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig
 from raftoral.runtime.engine import Engine
-from raftoral.runtime.execution.crossing import Bridge
+from raftoral.runtime.execution.thread_bridge import Bridge
 from raftoral.runtime.execution.threads import loop_in_thread, run_apart
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls

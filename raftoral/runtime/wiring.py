@@ -14,10 +14,10 @@ from raftoral.runtime.backup.backups import Backups
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.cluster.access import Access
-from raftoral.runtime.cluster.conditions import Conditions
+from raftoral.runtime.cluster.disk_rollback import Resets
+from raftoral.runtime.cluster.node_reports import Conditions
 from raftoral.runtime.cluster.releases import Releases
 from raftoral.runtime.cluster.removal import Removal
-from raftoral.runtime.cluster.resets import Resets
 from raftoral.runtime.control.forking import Forking
 from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
@@ -31,14 +31,14 @@ from raftoral.runtime.definitions.versions import Versions
 from raftoral.runtime.history.histories import Histories
 from raftoral.runtime.history.replays import Replays
 from raftoral.runtime.history.reporting import Reporting
-from raftoral.runtime.monitoring.comparing import Comparing
+from raftoral.runtime.monitoring.replica_check import Comparing
+from raftoral.runtime.queues.leader import Tending
 from raftoral.runtime.queues.permits import Permits
 from raftoral.runtime.queues.queues import Queues
-from raftoral.runtime.queues.tending import Tending
 from raftoral.runtime.schedules.firing import Firing
 from raftoral.runtime.schedules.schedules import Schedules
 from raftoral.runtime.visibility.counts import Counts
-from raftoral.runtime.visibility.keeping import Keeping
+from raftoral.runtime.visibility.enable_counts import Keeping
 from raftoral.runtime.visibility.listing import Listing
 from raftoral.runtime.visibility.lookup import Lookup
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId, Millis, NodeId
     from raftoral.registry.loader import Loader
-    from raftoral.runtime.cluster.conditions import Condition
+    from raftoral.runtime.cluster.node_reports import Condition
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.execution.executor import Executor
     from raftoral.runtime.execution.watchdog import Watchdog

@@ -16,9 +16,9 @@ from raftoral.replay.describe import describe, error_line, last_key, step_name
 from raftoral.replay.failures import as_error
 from raftoral.replay.text import short
 from raftoral.runtime.base.sealing import ENCRYPTED
-from raftoral.runtime.execution.census import kind_of
+from raftoral.runtime.execution.step_counts import kind_of
+from raftoral.runtime.explanations import took
 from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView
-from raftoral.runtime.why import took
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:

@@ -20,8 +20,8 @@ from raftoral.cli import main
 from raftoral.cli.fitting import ended_histories
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
+from raftoral.runtime.explanations import headline
 from raftoral.runtime.views import AttentionView
-from raftoral.runtime.why import headline
 from tests.bench.processes import Cluster, Member
 from tests.console import shop
 from tests.console.shop import FAILED, HOSTILE, until

@@ -24,8 +24,8 @@ from raftoral.registry.legacy import is_same_code
 from raftoral.runtime import migration
 from raftoral.runtime.cluster import manager
 from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.environment import open_folder
 from raftoral.runtime.history.rhx import read_rhx
-from raftoral.runtime.parts import open_folder
 from raftoral.storage.folder import Claim, FolderInUse
 from raftoral.storage.legacy import ORIGINAL, LegacyStore
 from raftoral.storage.rocks import RocksDisk, RocksNodeStore

@@ -32,9 +32,9 @@ from raftoral.ids import NodeId
 from raftoral.machines.command_codec import Decoder
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
+from raftoral.runtime.environment import Parts
 from raftoral.runtime.facade import RunCalls
 from raftoral.runtime.handlers import LocalTransport
-from raftoral.runtime.parts import Parts
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore, MemoryView
 from raftoral.transport.base import Local
 from tests import virtual

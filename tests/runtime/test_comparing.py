@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftoral.errors import NotLeader, Unavailable
-from raftoral.runtime.monitoring.comparing import Comparing
+from raftoral.runtime.monitoring.replica_check import Comparing
 
 
 def test_a_deposed_leader_leaves_no_failed_calls_behind(caplog):

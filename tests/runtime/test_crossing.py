@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from raftoral.errors import NodeStopped
-from raftoral.runtime.execution.crossing import Bridge
+from raftoral.runtime.execution.thread_bridge import Bridge
 from raftoral.runtime.execution.threads import loop_in_thread
 
 who = contextvars.ContextVar("who", default="none")

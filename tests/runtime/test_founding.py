@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftoral.runtime.cluster import founding
-from raftoral.runtime.cluster.founding import Newcomer, may_found
+from raftoral.runtime.cluster import bootstrap
+from raftoral.runtime.cluster.bootstrap import Newcomer, may_found
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,14 +65,14 @@ class Start:
 def test_however_they_start_one_node_founds_the_cluster() -> None:
     """Never two founders, and always one once all hear each other."""
     for seed in range(3_000):
-        start = Start(seed, founding.promise)
+        start = Start(seed, bootstrap.promise)
         start.story()
         assert len(start.founders) == 1, (seed, start.nodes, start.seeds, start.expect)
 
 
 def _careless(me: Newcomer, seeds: list[Newcomer | None]) -> Newcomer:
     """Promise the smallest address that is heard now, whatever was promised before."""
-    return founding.promise(Newcomer(me.address), seeds)
+    return bootstrap.promise(Newcomer(me.address), seeds)
 
 
 def test_a_promise_that_is_taken_back_makes_two_clusters() -> None:

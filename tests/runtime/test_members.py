@@ -11,7 +11,7 @@ import pytest
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management, runs
 from raftoral.raft.messages import ConfOp
-from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.base.tasks import Steps
 from raftoral.runtime.cluster.members import GIVEN_UP_S, LEADS_FIRST_S
 from raftoral.runtime.monitoring.state import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore

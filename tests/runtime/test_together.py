@@ -1,6 +1,6 @@
 """The order of the phases of a round."""
 
-from raftoral.runtime.execution.together import Together
+from raftoral.runtime.execution.phases import Together
 
 
 def test_each_phase_is_done_for_all_before_the_next_and_once():

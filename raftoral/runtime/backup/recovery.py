@@ -24,7 +24,7 @@ from raftoral.machines.management import Management
 from raftoral.machines.rebootstrap import GAP, ask_again
 from raftoral.machines.runs import NEVER
 from raftoral.raft.messages import EntryKind
-from raftoral.runtime.backup.refounding import make_folder
+from raftoral.runtime.backup.rebootstrap import make_folder
 from raftoral.storage.backup import Place
 from raftoral.storage.rocks import RocksNodeStore
 from raftoral.storage.snapshots import chunked
@@ -86,7 +86,7 @@ class Recovery:
         self._stack.close()
 
     def make_folder(self, folder: Path, name: str) -> Identity:
-        """Make the data folder of a new cluster's first node; see `raftoral.runtime.backup.refounding`."""
+        """Make the data folder of a new cluster's first node; see `raftoral.runtime.backup.rebootstrap`."""
         complete = {each.group for each in self.found if each.is_complete}
         return make_folder(folder, self._groups(), name, complete)
 

@@ -2,7 +2,7 @@
 
 Owns the first minute of a node. A node gets its id from group 0 by consensus, once; the nonce that
 it asks with is kept on its disk, so asking again after a crash gives the same id. So is the promise to
-wait for one founder (`raftoral.runtime.cluster.founding`), before any other node hears of it.
+wait for one founder (`raftoral.runtime.cluster.bootstrap`), before any other node hears of it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftoral.errors import NotTrusted, RaftoralError, StorageFailed, UsageError
 from raftoral.formats import NEWEST
 from raftoral.ids import GroupId, Index, NodeId, Term
 from raftoral.raft.messages import ConfState, SnapshotMeta
-from raftoral.runtime.cluster.founding import Newcomer, may_found, promise
+from raftoral.runtime.cluster.bootstrap import Newcomer, may_found, promise
 from raftoral.runtime.cluster.seeds import ASK_SECONDS, Met
 from raftoral.runtime.config import GROUPS
 from raftoral.storage.base import Identity

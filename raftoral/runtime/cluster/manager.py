@@ -27,7 +27,7 @@ from raftoral.machines.commands import (
     SetZone,
     TakeOver,
 )
-from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.base.tasks import Steps
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.members import Members, moved_away
 from raftoral.values import millis_of

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.raft.messages import ConfState
     from raftoral.raft.node import Status
-    from raftoral.runtime.base.steps import Steps
+    from raftoral.runtime.base.tasks import Steps
     from raftoral.runtime.config import NodeConfig
 
 log = logging.getLogger("raftoral.manager")

@@ -18,7 +18,7 @@ from raftoral.machines import management
 
 if TYPE_CHECKING:
     from raftoral.groups.host import Host
-    from raftoral.runtime.parts import Network
+    from raftoral.runtime.environment import Network
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.names")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import PeerError, RaftoralError, Unavailable
 from raftoral.ids import NodeId
-from raftoral.runtime.cluster.founding import Newcomer
+from raftoral.runtime.cluster.bootstrap import Newcomer
 from raftoral.transport.addresses import all_at
 from raftoral.transport.base import NAME_LENGTH_MAX
 

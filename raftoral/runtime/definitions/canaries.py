@@ -22,7 +22,7 @@ from raftoral.machines import counters, listing, runs
 from raftoral.machines.commands import RollBack
 from raftoral.registry import canary, catalog
 from raftoral.replay.describe import step_name
-from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.base.tasks import Steps
 from raftoral.runtime.canary_views import (
     ComparisonView,
     FailureCount,

@@ -12,7 +12,7 @@ from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import Enact
 from raftoral.registry import catalog
-from raftoral.runtime.base.steps import Steps
+from raftoral.runtime.base.tasks import Steps
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -31,10 +31,10 @@ from raftoral.replay.packing import stored_result
 from raftoral.replay.text import visible
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.crossing import Crossing
-from raftoral.runtime.execution.tally import Tally
+from raftoral.runtime.execution.counters import Tally
+from raftoral.runtime.execution.phases import Together
+from raftoral.runtime.execution.thread_bridge import Crossing
 from raftoral.runtime.execution.threads import Threads, is_due_to_exit
-from raftoral.runtime.execution.together import Together
 from raftoral.runtime.execution.workers import Job, Workers, request_of
 
 if TYPE_CHECKING:

@@ -47,11 +47,11 @@ from raftoral.replay.interpreter import Replay, undone_otherwise
 from raftoral.replay.text import visible
 from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral.runtime.base.logs import escape_record
-from raftoral.runtime.execution import stuck
+from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
-from raftoral.runtime.execution.census import Census, Spot, spots_of
 from raftoral.runtime.execution.driver import Driver, Live
+from raftoral.runtime.execution.step_counts import Census, Spot, spots_of
 from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
@@ -430,7 +430,7 @@ class Executor:
             core.stuck = str(error)
             return
         except BaseException as error:
-            core.stuck = stuck.raised(live.id, error)
+            core.stuck = replay_errors.raised(live.id, error)
             return
         self._follow(live, lambda: core.begin(replay, events))
 
@@ -456,7 +456,7 @@ class Executor:
         except StepTooLong as error:
             core.slow = (
                 f"a step computes for more than {self._watchdog.limit_s:g} s at "
-                f"{stuck.last_line(error)}; a workflow only decides, so move the work into an activity"
+                f"{replay_errors.last_line(error)}; a workflow only decides, so move the work into an activity"
             )
             self._drop(live)
             self._try_later(live)
@@ -466,7 +466,7 @@ class Executor:
             core.stuck = str(error)
         except BaseException as error:
             # One run must not stop the others: even a KeyboardInterrupt here is the workflow's own.
-            core.stuck = stuck.raised(live.id, error)
+            core.stuck = replay_errors.raised(live.id, error)
         if core.stuck:
             log.error("run %s stops on this node: %s", live.id, core.stuck, extra=_about(core.run))
             self._drop(live)
@@ -484,7 +484,7 @@ class Executor:
             events = self._history(live)
         except Unavailable:
             return str(error)
-        return stuck.departure(error, found[2], events, self._watchdog)
+        return replay_errors.departure(error, found[2], events, self._watchdog)
 
     def _drop(self, live: Live) -> None:
         """Close a run's generator; its `finally` blocks are code of the workflow too."""
@@ -902,11 +902,11 @@ class Executor:
             if live.core.replay is not None and not other_undo:
                 return undone_otherwise(live.core.replay, replay)
         except NonDeterminismError as error:
-            return stuck.in_short(error, begin, events, self._watchdog)
+            return replay_errors.in_short(error, begin, events, self._watchdog)
         except InvalidInput as error:
             return str(error)
         except BaseException as error:
-            return stuck.raised(live.id, error)
+            return replay_errors.raised(live.id, error)
         finally:
             with suppress(BaseException), self._watchdog:
                 replay.close()

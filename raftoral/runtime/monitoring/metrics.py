@@ -21,7 +21,7 @@ from raftoral.errors import RaftoralError
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.runs import ENDED
 from raftoral.registry import catalog
-from raftoral.runtime.execution.tally import BOUNDS, Times
+from raftoral.runtime.execution.counters import BOUNDS, Times
 from raftoral.runtime.monitoring.state import all_warnings
 
 if TYPE_CHECKING:

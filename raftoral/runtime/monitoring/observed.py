@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.backpressure import Lane
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.cluster.conditions import Condition, Conditions
+    from raftoral.runtime.cluster.node_reports import Condition, Conditions
     from raftoral.runtime.cluster.releases import Releases
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.definitions.versions import Versions
+    from raftoral.runtime.environment import Network
+    from raftoral.runtime.execution.counters import Tally
     from raftoral.runtime.execution.executor import Executor
-    from raftoral.runtime.execution.tally import Tally
-    from raftoral.runtime.monitoring.comparing import Comparing
-    from raftoral.runtime.parts import Network
+    from raftoral.runtime.monitoring.replica_check import Comparing
     from raftoral.runtime.queues.queues import Queues
     from raftoral.runtime.views import WarningView
     from raftoral.runtime.visibility.counts import Counts

@@ -17,8 +17,8 @@ from raftoral.machines import encryption_keys, management, planner, queues, runs
 from raftoral.machines.commands import MoveMember
 from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
-from raftoral.runtime.cluster.conditions import Condition
 from raftoral.runtime.cluster.members import HEARD_WITHIN_S
+from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.monitoring.handovers import awaited
 from raftoral.runtime.monitoring.health import Seen, survives, warnings_of
 from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView

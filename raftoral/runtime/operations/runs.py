@@ -31,7 +31,7 @@ from raftoral.runtime.operations.arguments import (
     whole,
 )
 from raftoral.runtime.operations.base import Operation, Perform, Stream
-from raftoral.runtime.pages import cursor_of
+from raftoral.runtime.pagination import cursor_of
 from raftoral.runtime.views import HistoryView, RunView, Steps
 
 

@@ -21,11 +21,11 @@ from raftoral.machines.commands import CountRuns
 from raftoral.machines.counters import Cause
 from raftoral.replay.describe import last_key
 from raftoral.runtime.base.routing import to_wire
-from raftoral.runtime.execution.census import Census, Stand
-from raftoral.runtime.pages import cursor_of
+from raftoral.runtime.execution.step_counts import Census, Stand
+from raftoral.runtime.explanations import awaited, failing, literal, main_step
+from raftoral.runtime.pagination import cursor_of
 from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
 from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded
-from raftoral.runtime.why import awaited, failing, literal, main_step
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

@@ -18,8 +18,8 @@ from raftoral.lang import ast
 from raftoral.lang.diagnostics import Diagnostics, Enough
 from raftoral.lang.parse import parse_expression
 from raftoral.lang.source import Source
+from raftoral.runtime.explanations import main_step
 from raftoral.runtime.views import Status
-from raftoral.runtime.why import main_step
 from raftoral.values import Money, millis_since_epoch, span_of
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
-from raftoral.runtime.pages import Place, place_of
+from raftoral.runtime.pagination import Place, place_of
 from raftoral.runtime.views import RunView, plain_run, run_of
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from raftoral.machines import management
 from raftoral.machines.commands import TakeOver, decode
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
+from raftoral.runtime.environment import Parts
 from raftoral.runtime.execution.watchdog import Watchdog
-from raftoral.runtime.parts import Parts
 from raftoral.storage.base import NodeStore
 from tests.sim.node import Process
 
