@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftoral.cli.fitting import LIVE, all_runs
+from raftoral.cli.compatibility import LIVE, all_runs
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,

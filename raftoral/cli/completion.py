@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from raftoral.cli.argv import Line, scan
 from raftoral.cli.options import DEFAULT_URL, node_url
 from raftoral.cli.root import app_for
-from raftoral.cli.words import Line, scan
 from raftoral.errors import RaftoralError
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.live import Live
     from rich.progress import Progress
 
-    from raftoral.cli.demo_cluster import NodeProcess
+    from raftoral.cli.demo.cluster import NodeProcess
     from raftoral.runtime.views import RunView
 
 T = TypeVar("T")

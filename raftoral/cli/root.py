@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from typer.core import TyperGroup
 
-from raftoral.cli.words import Line, scan
+from raftoral.cli.argv import Line, scan
 from raftoral.errors import UsageError
 
 if TYPE_CHECKING:
@@ -18,23 +18,23 @@ if TYPE_CHECKING:
 # or built, and for the list nothing at all; a test compares the lines with the docstrings.
 _TASKS: Final = {
     "Write and test workflows": {
-        "dev": ("developing.dev", "Start one node for development."),
-        "check": ("checking.check", "Check `.rwf` files, and show how long histories can be."),
+        "dev": ("dev.dev", "Start one node for development."),
+        "check": ("check.check", "Check `.rwf` files, and show how long histories can be."),
         "test": ("testing.run_tests", "Run the tests of `.rwf` files, on a simulated clock."),
-        "fmt": ("formatting.fmt", "Format `.rwf` files."),
-        "lint": ("linting.lint", "Check that Python workflows are deterministic."),
-        "graph": ("drawing.graph", "Draw a workflow as Mermaid text or as an SVG picture."),
-        "explain": ("explaining.explain", "Explain a diagnostic code of the compiler or linter."),
-        "lsp": ("editing.lsp", "Run the language server on standard input and output."),
+        "fmt": ("fmt.fmt", "Format `.rwf` files."),
+        "lint": ("lint.lint", "Check that Python workflows are deterministic."),
+        "graph": ("graph.graph", "Draw a workflow as Mermaid text or as an SVG picture."),
+        "explain": ("explain.explain", "Explain a diagnostic code of the compiler or linter."),
+        "lsp": ("lsp.lsp", "Run the language server on standard input and output."),
     },
     "Deploy": {
-        "deploy": ("definitions.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
+        "deploy": ("deploy.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
         "versions": ("versions.app", "List the versions of workflows, or go back to one."),
         "migrate": ("versions.migrate", "Migrate live runs to a compatible version."),
-        "amend": ("amending.amend", "Correct the code of a deployed version."),
-        "replay": ("replaying.replay", "Check that exported histories replay on current code."),
+        "amend": ("amend.amend", "Correct the code of a deployed version."),
+        "replay": ("replay.replay", "Check that exported histories replay on current code."),
         "replay-check": (
-            "replaying.replay_check",
+            "replay.replay_check",
             "Replay stored histories on new code, without a cluster.",
         ),
     },
@@ -44,8 +44,8 @@ _TASKS: Final = {
         "show": ("runs.show", "Show a run: its status, result or error, and next steps."),
         "history": ("runs.history", "Show the history of a run."),
         "count": ("bulk.count", "Count runs by status, workflow, version or step."),
-        "attention": ("watching.attention", "List runs that need attention, grouped by cause."),
-        "top": ("watching.top", "Watch the cluster, its problems and the newest runs."),
+        "attention": ("top.attention", "List runs that need attention, grouped by cause."),
+        "top": ("top.top", "Watch the cluster, its problems and the newest runs."),
         "schedules": ("schedules.app", "List the schedules, or change them."),
         "queues": ("queues.app", "List the queues, or change their limits."),
     },
@@ -68,13 +68,13 @@ _TASKS: Final = {
         "bulk": ("bulk.app", "Retry, cancel, signal or migrate runs that match a filter."),
     },
     "Debug": {
-        "repl": ("debugging.repl", "Try and debug a workflow or a run: step forwards and back."),
-        "debug": ("debugging.debug", "Run a script of the debugger, and check what it expects."),
-        "dap": ("debugging.dap", "Run the debug adapter on standard input and output."),
+        "repl": ("debug.repl", "Try and debug a workflow or a run: step forwards and back."),
+        "debug": ("debug.debug", "Run a script of the debugger, and check what it expects."),
+        "dap": ("debug.dap", "Run the debug adapter on standard input and output."),
     },
     "Run a cluster": {
-        "start": ("serving.start", "Start a node of a cluster."),
-        "config": ("serving.config", "Show the settings of a node, and where each comes from."),
+        "start": ("start.start", "Start a node of a cluster."),
+        "config": ("start.config", "Show the settings of a node, and where each comes from."),
         "status": ("cluster.status", "Show the groups, their leaders and members, and the nodes."),
         "doctor": ("cluster.doctor", "Diagnose the cluster and suggest fixes."),
         "nodes": ("nodes.app", "List the nodes of the cluster, or remove one."),
@@ -91,7 +91,7 @@ _TASKS: Final = {
         "keys": ("keys.app", "Create the keys for `raftoral start --encryption`."),
     },
     "Other": {
-        "demo": ("debugging.demo", "Run three nodes, kill one, and verify every run."),
+        "demo": ("debug.demo", "Run three nodes, kill one, and verify every run."),
         "completion": (
             "completion.completion",
             "Print the completion script for bash, zsh or fish.",

@@ -115,12 +115,12 @@ def run_tests(
         case Format.TEXT:
             done = _print_text(found)
         case Format.TAP:
-            from raftoral.cli.outcomes import tap
+            from raftoral.cli.test_reports import tap
 
             done = list(found)
             print(tap(done), end="")
         case Format.JUNIT:
-            from raftoral.cli.outcomes import junit
+            from raftoral.cli.test_reports import junit
 
             done = list(found)
             print(junit(done))
@@ -192,7 +192,7 @@ def _quoted(source: Source, span: Span) -> str:
 def _print_text(found: Iterator[Tested]) -> list[Tested]:
     """Print what comes of each file as soon as it is known; return it all."""
     from raftoral.cli import render
-    from raftoral.cli.outcomes import coverage_line
+    from raftoral.cli.test_reports import coverage_line
     from raftoral.lang.render import harmless
 
     done = []

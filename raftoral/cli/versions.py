@@ -166,7 +166,7 @@ def activate(
 
 def _not_reached(http: Client, name: str) -> None:
     """Print what the choice of a version does not change: live runs of retired ones, callers, schedules."""
-    from raftoral.cli.fitting import LIVE
+    from raftoral.cli.compatibility import LIVE
     from raftoral.runtime.canary_views import pinned_callers
 
     views = http.definitions()
@@ -229,7 +229,7 @@ def migrate(
     in the same way, as long as the older version is compatible. Exit code 1: at least one run stayed.
     """
     from raftoral.cli import render
-    from raftoral.cli.fitting import LIVE, all_runs
+    from raftoral.cli.compatibility import LIVE, all_runs
     from raftoral.errors import RunConflict, RunEnded, Unavailable
 
     moved, stayed = 0, 0

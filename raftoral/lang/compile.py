@@ -19,7 +19,7 @@ from raftoral.lang.source import Source
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.test_blocks import Trial
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.ir import Node, Unit
     from raftoral.values import Value

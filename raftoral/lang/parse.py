@@ -15,15 +15,15 @@ from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import ast, grammar
 from raftoral.lang.deprecated import parseable
+from raftoral.lang.reductions.definitions import Definitions
+from raftoral.lang.reductions.tokens import Reading, reading
 from raftoral.lang.source import Source, Span, quiet_text
-from raftoral.lang.tree.definitions import Definitions
-from raftoral.lang.tree.tokens import Reading, reading
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from raftoral.lang.diagnostics import Diagnostics
-    from raftoral.lang.teaching.syntax import Explanation
+    from raftoral.lang.recovery.syntax import Explanation
 
 WORDS_MAX: Final = 30_000
 BRACKETS_MAX: Final = 256
@@ -54,7 +54,7 @@ def explained(
     refuted: Collection[int] = (),
 ) -> Explanation:
     """Return why a text that is `bounded` does not parse; it has no reports if the text does."""
-    from raftoral.lang.teaching.syntax import Explanation  # Most texts never need it.
+    from raftoral.lang.recovery.syntax import Explanation  # Most texts never need it.
 
     return Explanation(_parser(), parseable(source), judge, refuted)
 

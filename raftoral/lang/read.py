@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftoral.lang import ast
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.test_blocks import Trial
     from raftoral.lang.definitions import Mention
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Span
@@ -101,8 +101,8 @@ class _Teacher:
         return {text.count("\n", 0, one.span.start) + 1 for one in wrong}
 
     def _taught(self, source: Source, found: Read) -> list[Diagnostic]:
+        from raftoral.lang.recovery.meaning import taught
         from raftoral.lang.symbols import Index
-        from raftoral.lang.teaching.meaning import taught
 
         symbols = Index(found.file, found.mentions).symbols if found.file and self._left else []
         return [*taught(source, found.diagnostics.all(), symbols, self._reports_of)]
@@ -117,7 +117,7 @@ class _Teacher:
 
     def reports(self) -> list[Diagnostic]:
         """Return one report for each cause."""
-        from raftoral.lang.teaching.behind import independent, refuted
+        from raftoral.lang.recovery.behind import independent, refuted
 
         syntax = explained(self._source, self._wrong_lines)
         if not syntax.reports:

@@ -1,4 +1,4 @@
-"""Speaks the Language Server Protocol over stdio for `.rwf` files; `lang.assist` knows the answers.
+"""Speaks the Language Server Protocol over stdio for `.rwf` files; `lang.editor.completion` knows the answers.
 
 The only pygls. Texts are read again at every change, which takes some milliseconds; while one does
 not parse, names come from the last that did.
@@ -17,12 +17,12 @@ from pygls.exceptions import JsonRpcInvalidParams
 from pygls.lsp.server import LanguageServer
 from pygls.uris import to_fs_path
 
-from raftoral.lang.assist import Document
-from raftoral.lang.calling import signatures
 from raftoral.lang.diagnostics import Diagnostics, Edit, Fix
+from raftoral.lang.editor.completion import Document
+from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, painted
+from raftoral.lang.editor.signature_help import signatures
 from raftoral.lang.fixing import applied
 from raftoral.lang.format import format_source, modernized
-from raftoral.lang.painting import KINDS, MARKS, painted
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from raftoral.lang.symbols import outline

@@ -7,14 +7,14 @@ holds a stored history against the code. `run_trial` runs a test block of a `.rw
 attempt; `Coverage` notes what they reach. `World` is the cluster in memory below them.
 """
 
-from raftoral.testing.again import run_twice
+from raftoral.testing.blocks import Verdict, run_trial
 from raftoral.testing.coverage import Coverage, Covered
 from raftoral.testing.crashing import crash_at_every_event, crash_trial
 from raftoral.testing.faults import fault_trial
+from raftoral.testing.hash_seeds import run_twice
 from raftoral.testing.histories import replay
 from raftoral.testing.mocks import Takes
 from raftoral.testing.running import InTurn, Request, Signal, Tested, run, rwf
-from raftoral.testing.trials import Verdict, run_trial
 from raftoral.testing.world import World
 
 __all__ = [

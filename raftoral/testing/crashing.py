@@ -25,19 +25,19 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.steps import recorded_steps
+from raftoral.testing.blocks import run_trial
 from raftoral.testing.histories import begin_of
 from raftoral.testing.running import RUN, Options, Plan, Tested, plan_of
-from raftoral.testing.trials import run_trial
 from raftoral.values import span_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.test_blocks import Trial
     from raftoral.lang.compile import Compiled
+    from raftoral.testing.blocks import Verdict
     from raftoral.testing.running import Mocks, Tests
-    from raftoral.testing.trials import Verdict
     from raftoral.testing.world import World
     from raftoral.values import Value
 

@@ -17,18 +17,18 @@ from raftoral.lang.evaluate.program import load
 from raftoral.lang.ir import decode_value
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import RunEnded
-from raftoral.testing.trials import Fault, run_trial
+from raftoral.testing.blocks import Fault, run_trial
 from raftoral.testing.world import BEGINNING
 from raftoral.values import Money, instant_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.test_blocks import Trial
     from raftoral.lang.compile import Compiled
     from raftoral.lang.ir import Node, Unit
+    from raftoral.testing.blocks import Verdict
     from raftoral.testing.coverage import Coverage
-    from raftoral.testing.trials import Verdict
 
 UNAVAILABLE: Final = WorkflowFailed("Unavailable", "it fails once, to see what comes of it")
 

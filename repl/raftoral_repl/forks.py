@@ -17,14 +17,14 @@ from raftoral.errors import UsageError
 from raftoral.owner.decisions import Later
 from raftoral.replay import history as h
 from raftoral.replay.waits import ComputeWait, TimerWait
-from raftoral_repl.continuing import Common, Continuing
+from raftoral_repl.fork_run import Common, Continuing
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.replay.waits import Wait
-    from raftoral_repl.continuing import Known
+    from raftoral_repl.fork_run import Known
     from raftoral_repl.history import History, Route
 
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.views import HistoryView, RunView
-    from raftoral.testing.trials import Verdict
+    from raftoral.testing.blocks import Verdict
     from raftoral_repl.code import Code
     from raftoral_repl.drafts import Draft
 

@@ -13,7 +13,7 @@ from raftoral.errors import RaftoralError
 from raftoral.replay.describe import describe
 from raftoral_repl import words
 from raftoral_repl.breakpoints import is_file, line_of
-from raftoral_repl.continuing import fresh
+from raftoral_repl.fork_run import fresh
 from raftoral_repl.forks import Forking
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line

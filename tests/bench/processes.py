@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import httpx
 
-from raftoral.cli.demo_cluster import free_ports
+from raftoral.cli.demo.cluster import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

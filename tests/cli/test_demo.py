@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftoral.cli.demo_checks import Evidence, verify
-from raftoral.cli.demo_watch import Takeover, Watch
+from raftoral.cli.demo.checks import Evidence, verify
+from raftoral.cli.demo.watch import Takeover, Watch
 from raftoral.convert import to_json
 from raftoral.ids import Millis
 from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, encode

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.cli.fitting import shapes
+from raftoral.cli.compatibility import shapes
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
 from raftoral.lang.compile import Source, compile_source

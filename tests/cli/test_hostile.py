@@ -111,7 +111,7 @@ def test_a_test_that_never_ends_has_failed(
     folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Runs that begin anew for ever are cut off by what they have written."""
-    monkeypatch.setattr("raftoral.testing.trials.EVENTS_MAX", 1_000)
+    monkeypatch.setattr("raftoral.testing.blocks.EVENTS_MAX", 1_000)
     (folder / "x.rwf").write_text(
         "workflow w version 1 (n: int = 0) { sleep 1s restart with (n: n + 1) }\n"
         'test "it ends" for w { expect elapsed == 0s }\n'

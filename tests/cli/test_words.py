@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from raftoral import BlockingNode
-from raftoral.cli import completion, main, serving
+from raftoral.cli import completion, main, start
 from tests.docs.site import all_commands
 
 WAITING = """
@@ -72,7 +72,7 @@ def test_what_would_be_ignored_is_refused(line, cause, capsys):
 def test_lists_add_up_and_the_original_flags_work(monkeypatch):
     """--peers is --join, --bootstrap is no --join, and the same value twice drops nothing."""
     started = []
-    monkeypatch.setattr(serving, "_run", lambda found: started.append(serving.arguments(found)))
+    monkeypatch.setattr(start, "_run", lambda found: started.append(start.arguments(found)))
     assert (
         main(
             [

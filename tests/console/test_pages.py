@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 from raftoral import Client, InvalidInput, Node, Registry
 from raftoral.api import console
 from raftoral.cli import main
-from raftoral.cli.fitting import ended_histories
+from raftoral.cli.compatibility import ended_histories
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
 from raftoral.runtime.explanations import headline

@@ -10,7 +10,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import world
-from raftoral.testing.trials import run_trial
+from raftoral.testing.blocks import run_trial
 
 PAY = """
 error Declined { bank_code: string, wait: decimal = 1.0, hint: string? }

@@ -18,7 +18,7 @@ from raftoral.lang import verify
 from raftoral.lang.compile import compile_source, decode_input, interface, start
 from raftoral.lang.source import Source
 from raftoral.registry.files import beside
-from raftoral.testing.trials import _Trying
+from raftoral.testing.blocks import _Trying
 from raftoral.testing.world import BUG_NOTE
 from tests.lang.driving import unit
 from tests.lang.test_evaluate import EFFECTS, FAILING

@@ -17,13 +17,13 @@ from raftoral.registry.files import beside
 from raftoral.replay.effects import Workflow
 from raftoral.replay.history import RunEnded, RunStarted
 from raftoral.tagged import flat
-from raftoral.testing.trials import _definitions, _Trying
+from raftoral.testing.blocks import _definitions, _Trying
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:
     from types import ModuleType
 
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.test_blocks import Trial
     from raftoral.replay.history import Event
 
 TWINS = Path(__file__).parent / "twins"

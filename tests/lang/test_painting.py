@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral._assets import asset
-from raftoral.lang.assist import Document
-from raftoral.lang.painting import KINDS, MARKS, painted
+from raftoral.lang.editor.completion import Document
+from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, painted
 from raftoral.registry.files import beside
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from raftoral.lang.assist import Document
 from raftoral.lang.diagnostics import Edit, Fix
+from raftoral.lang.editor.completion import Document
 from raftoral.lang.fixing import applied
 from raftoral.lang.read import read
 from raftoral.lang.source import Source

@@ -16,7 +16,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from raftoral.cli.demo_cluster import _is_free
+from raftoral.cli.demo.cluster import _is_free
 
 README = Path(__file__).parents[2] / "README.md"
 DOCS = README.with_name("docs")

@@ -13,13 +13,13 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_file
 from raftoral.tagged import flat
-from raftoral.testing.trials import _definitions, _Trying
+from raftoral.testing.blocks import _definitions, _Trying
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.lang.check.trials import Expectation, Trial
+    from raftoral.lang.check.test_blocks import Expectation, Trial
     from raftoral.lang.compile import Compiled
 
 FOLDER = asset("workflows") / "patterns"

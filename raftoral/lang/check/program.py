@@ -27,7 +27,7 @@ from raftoral.lang.types import DURATION, UNKNOWN, show
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.lang.check.trials import Trial
+    from raftoral.lang.check.test_blocks import Trial
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Source, Span
 
@@ -80,7 +80,7 @@ class Program:
     def _check_tests(
         self, definitions: Definitions, diagnostics: Diagnostics, bodies: list[Workflow]
     ) -> None:
-        from raftoral.lang.check.trials import check_test, closed_over
+        from raftoral.lang.check.test_blocks import check_test, closed_over
 
         trials = [check_test(test, definitions, diagnostics, bodies) for test in definitions.tests]
         if not diagnostics.has_errors:

@@ -18,7 +18,7 @@ from raftoral_repl import words
 from raftoral_repl.breakpoints import near, stops_at
 from raftoral_repl.commands.calling import call, function_of
 from raftoral_repl.commands.table import command, number
-from raftoral_repl.continuing import FAILURES_MAX
+from raftoral_repl.fork_run import FAILURES_MAX
 from raftoral_repl.forks import Forking
 from raftoral_repl.hints import Open, open_steps
 from raftoral_repl.history import BY_USER, NEXT

@@ -18,7 +18,7 @@ from raftoral.testing.world import BEGINNING
 from raftoral_repl import words
 from raftoral_repl.commands.change import call_allowed, to_end
 from raftoral_repl.commands.table import command
-from raftoral_repl.continuing import first_event, fresh
+from raftoral_repl.fork_run import first_event, fresh
 from raftoral_repl.forks import Forking
 from raftoral_repl.opening import Cluster, verdicts
 from raftoral_repl.reloading import reload

@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from raftoral import cli
-from raftoral.cli import serving
+from raftoral.cli import start
 from raftoral.django import project
 from raftoral.errors import UsageError
 from raftoral.transport.unix import UNIX, socket_of
@@ -75,8 +75,8 @@ def _run(words: Sequence[str], *, ends_process: bool) -> int:
         os.environ.setdefault("RAFTORAL_NODE", f"{UNIX}{socket_of(options['data'])}")
     if isinstance(options.get("encryption"), str | Path):
         os.environ.setdefault("RAFTORAL_ENCRYPTION", str(options["encryption"]))
-    token = serving.project.set({"http": None, **options, "app": REGISTRY})
+    token = start.project.set({"http": None, **options, "app": REGISTRY})
     try:
         return cli.main(words, defaults=_DEFAULTS, ends_process=ends_process)
     finally:
-        serving.project.reset(token)
+        start.project.reset(token)

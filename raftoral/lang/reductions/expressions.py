@@ -9,8 +9,8 @@ from lark import Transformer
 
 from raftoral.lang import ast
 from raftoral.lang.ast import Ident
-from raftoral.lang.tree import literals
-from raftoral.lang.tree.tokens import at, dotted, ident, last, maybe, report, span
+from raftoral.lang.reductions import literals
+from raftoral.lang.reductions.tokens import at, dotted, ident, last, maybe, report, span
 from raftoral.values import Money, parse_span
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from raftoral.lang.source import quiet_text
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftoral.lang.assist import Document
+    from raftoral.lang.editor.completion import Document
 
 _CALLEE: Final = re.compile(r"([A-Za-z_][\w.]*)(?:\s+version\s+(\d+))?\s*\Z")
 _DEFINED: Final = re.compile(r"\b(?:fn|activity|workflow)\s+\Z")

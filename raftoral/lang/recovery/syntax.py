@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, inner_edit
+from raftoral.lang.recovery.forms import form_at
+from raftoral.lang.recovery.guesses import GAP, Guess, Mistake
+from raftoral.lang.recovery.habits import line_at, masked
+from raftoral.lang.recovery.scanner import CLOSE, Scanner, before
 from raftoral.lang.source import Source, Span
-from raftoral.lang.teaching.forms import form_at
-from raftoral.lang.teaching.guesses import GAP, Guess, Mistake
-from raftoral.lang.teaching.habits import line_at, masked
-from raftoral.lang.teaching.scanner import CLOSE, Scanner, before
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

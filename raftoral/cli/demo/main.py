@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftoral._assets import asset
-from raftoral.cli import demo_orders
-from raftoral.cli.demo_checks import Evidence, Verdict, verify
-from raftoral.cli.demo_cluster import (
+from raftoral.cli.demo import orders
+from raftoral.cli.demo.checks import Evidence, Verdict, verify
+from raftoral.cli.demo.cluster import (
     PATIENCE_SECONDS,
     DemoFailed,
     NodeProcess,
@@ -26,7 +26,7 @@ from raftoral.cli.demo_cluster import (
     in_folder,
     processes,
 )
-from raftoral.cli.demo_watch import FAST_SECONDS, SLOW_SECONDS, Takeover, Watch
+from raftoral.cli.demo.watch import FAST_SECONDS, SLOW_SECONDS, Takeover, Watch
 from raftoral.cli.render import DemoScreen
 from raftoral.client.clients import Client
 from raftoral.errors import Unavailable, UnknownRun
@@ -146,7 +146,7 @@ class _Demo:
 
     def _start_one(self, clients: Sequence[Client], number: int) -> None:
         end = time.monotonic() + PATIENCE_SECONDS
-        name, run_id, given = demo_orders.order(number)
+        name, run_id, given = orders.order(number)
         for attempt in itertools.count():
             try:
                 clients[attempt % len(clients)].start_run(name, given, id=run_id)
@@ -217,7 +217,7 @@ class _Demo:
         return verify(
             Evidence(
                 frozenset(self.started),
-                demo_orders.wrong,
+                orders.wrong,
                 final,
                 watch.results(),
                 watch.contradictions,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 from raftoral.lang.diagnostics import Edit, Fix, Label, Meant, inner_edit, likeness
 from raftoral.lang.fixing import applied
 from raftoral.lang.node import changed, node
+from raftoral.lang.recovery.habits import MEANING, Habit, found_in, masked
 from raftoral.lang.source import Source, Span
-from raftoral.lang.teaching.habits import MEANING, Habit, found_in, masked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftoral.lang.teaching.habits import line_at
+from raftoral.lang.recovery.habits import line_at
 
 _EXAMPLES: Final = """
 import "shop.rwf" as shop

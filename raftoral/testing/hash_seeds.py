@@ -1,6 +1,6 @@
 """Replays histories in processes of their own, where hashes of text are salted otherwise.
 
-The other half is `raftoral.testing.elsewhere`: it needs the code and the histories only, so no mock has
+The other half is `raftoral.testing.replay_process`: it needs the code and the histories only, so no mock has
 to cross the boundary between the processes.
 """
 
@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 from raftoral.errors import UsageError
 from raftoral.replay.effects import Workflow
-from raftoral.testing.elsewhere import DIFFERS, Where
 from raftoral.testing.mocks import Takes
+from raftoral.testing.replay_process import DIFFERS, Where
 from raftoral.testing.running import Options, Plan, Tested, plan_of
 
 if TYPE_CHECKING:
@@ -98,7 +98,13 @@ def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
     found = ""
     for seed in HASH_SEEDS:
         done = subprocess.run(  # noqa: S603 - this interpreter, on this library
-            [sys.executable, "-m", "raftoral.testing.elsewhere", json.dumps(asdict(where)), *paths],
+            [
+                sys.executable,
+                "-m",
+                "raftoral.testing.replay_process",
+                json.dumps(asdict(where)),
+                *paths,
+            ],
             env={
                 **os.environ,
                 "PYTHONHASHSEED": seed,

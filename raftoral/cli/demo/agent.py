@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final, Self
 
 from raftoral._assets import asset
-from raftoral.cli.demo_cluster import PATIENCE_SECONDS, DemoFailed, form, in_folder, processes
+from raftoral.cli.demo.cluster import PATIENCE_SECONDS, DemoFailed, form, in_folder, processes
 from raftoral.client.clients import Client
 from raftoral.replay.describe import describe
 from raftoral.replay.history import Remembered, decode
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from types import TracebackType
 
-    from raftoral.cli.demo_cluster import NodeProcess
+    from raftoral.cli.demo.cluster import NodeProcess
 
 RUN: Final = "research-1"
 SLOWEST: Final = "search: snow"

@@ -8,9 +8,9 @@ from lark import Token
 
 from raftoral.lang import ast
 from raftoral.lang.node import changed, node
-from raftoral.lang.tree import literals
-from raftoral.lang.tree.expressions import Expressions
-from raftoral.lang.tree.tokens import at, ident, last, maybe, report, span
+from raftoral.lang.reductions import literals
+from raftoral.lang.reductions.expressions import Expressions
+from raftoral.lang.reductions.tokens import at, ident, last, maybe, report, span
 
 if TYPE_CHECKING:
     from raftoral.lang.ast import Ident

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.lang.check.trials import Expectation, Happening, Mocked, Trial, Wanted
+    from raftoral.lang.check.test_blocks import Expectation, Happening, Mocked, Trial, Wanted
     from raftoral.lang.compile import Compiled, WorkflowUnit
     from raftoral.lang.ir import Node
     from raftoral.lang.source import Span

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftoral.lang import ast
-from raftoral.lang.tree import literals
-from raftoral.lang.tree.statements import Statements, retry_of
-from raftoral.lang.tree.tokens import at, dotted, ident, last, span
+from raftoral.lang.reductions import literals
+from raftoral.lang.reductions.statements import Statements, retry_of
+from raftoral.lang.reductions.tokens import at, dotted, ident, last, span
 
 if TYPE_CHECKING:
     from lark import Token

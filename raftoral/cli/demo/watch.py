@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import TracebackType
 
-    from raftoral.cli.demo_cluster import NodeProcess
+    from raftoral.cli.demo.cluster import NodeProcess
     from raftoral.runtime.views import RunView
 
 SLOW_SECONDS: Final = 0.05

@@ -79,7 +79,7 @@ def _read(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definiti
 
 def _compared(http: Client, code: Any, definition: Definition, *, other_undo: bool) -> int:
     """Return how many live runs fit the code; exit if one does not, and cannot keep its old code."""
-    from raftoral.cli.fitting import live_histories, shapes
+    from raftoral.cli.compatibility import live_histories, shapes
 
     histories = live_histories(http, definition.name, definition.version)
     found = shapes(histories, code, other_undo=other_undo)

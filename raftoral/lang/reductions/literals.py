@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang import ast
 from raftoral.lang.ast import Ident
+from raftoral.lang.reductions.tokens import at, reading, report
 from raftoral.lang.source import Span
-from raftoral.lang.tree.tokens import at, reading, report
 from raftoral.values import EXACT, INT_MAX
 
 if TYPE_CHECKING:

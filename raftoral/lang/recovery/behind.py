@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.grammar import keywords
 from raftoral.lang.node import changed
+from raftoral.lang.recovery.guesses import GAP
+from raftoral.lang.recovery.habits import LINE_MAX
+from raftoral.lang.recovery.scanner import ITEMS
 from raftoral.lang.source import Span
-from raftoral.lang.teaching.guesses import GAP
-from raftoral.lang.teaching.habits import LINE_MAX
-from raftoral.lang.teaching.scanner import ITEMS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.recovery.guesses import Guess
     from raftoral.lang.source import Source
-    from raftoral.lang.teaching.guesses import Guess
 
 _LOCAL: Final = frozenset({"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"})
 """Errors that depend only on the names in their own line, not on the statements around it."""

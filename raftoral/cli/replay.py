@@ -73,8 +73,8 @@ def _code(view: HistoryView, registry: Any, on: Path | None) -> Code:
 
 
 def _elsewhere(files: list[Path], app: str | None) -> str:
-    from raftoral.testing.again import replayed_elsewhere
-    from raftoral.testing.elsewhere import Where
+    from raftoral.testing.hash_seeds import replayed_elsewhere
+    from raftoral.testing.replay_process import Where
 
     return replayed_elsewhere(files, Where(app=app or ""))
 
@@ -134,8 +134,8 @@ def replay_check(
     Exit code 1: a history does not replay, so its run would stay on its version.
     """
     from raftoral.cli.candidates import candidates_of
-    from raftoral.cli.definitions import describe
-    from raftoral.cli.fitting import shapes
+    from raftoral.cli.compatibility import shapes
+    from raftoral.cli.deploy import describe
 
     *files, folder = paths
     if not files or not Path(folder).is_dir():
@@ -164,7 +164,7 @@ def replay_check(
 
 def _fetch(node: str, names: set[str], folder: Path) -> None:
     """Save the history of one live run of each shape."""
-    from raftoral.cli.fitting import live_histories
+    from raftoral.cli.compatibility import live_histories
     from raftoral.runtime.history.rhx import write_rhx
 
     with client(node) as http:

@@ -1,4 +1,4 @@
-"""A process that replays histories on code which it finds by name; see `raftoral.testing.again`."""
+"""A process that replays histories on code which it finds by name; see `raftoral.testing.hash_seeds`."""
 
 from __future__ import annotations
 

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lang.diagnostics import Edit, Label, inner_edit, likeness, nearest
 from raftoral.lang.grammar import HARD, HUMAN, keywords
+from raftoral.lang.recovery.characters import look_alike
+from raftoral.lang.recovery.habits import LINE_MAX, SYNTAX, found_in, line_at, masked
+from raftoral.lang.recovery.scanner import BEGINS, CLOSE, ITEMS, STATEMENTS
 from raftoral.lang.source import Span
-from raftoral.lang.teaching.characters import look_alike
-from raftoral.lang.teaching.habits import LINE_MAX, SYNTAX, found_in, line_at, masked
-from raftoral.lang.teaching.scanner import BEGINS, CLOSE, ITEMS, STATEMENTS
 from raftoral.lang.words import CLAUSES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral.lang.teaching.scanner import Scanner, Token
+    from raftoral.lang.recovery.scanner import Scanner, Token
 
 GAP: Final = "_0_"
 """Is in each token that stands for one which only the author knows."""

@@ -143,7 +143,7 @@ def debug(
 
 
 def _report(script: str, done: list[Checked], output: Format) -> None:
-    from raftoral.cli import outcomes, render
+    from raftoral.cli import render, test_reports
     from raftoral.cli.testing import Tested, Tried
     from raftoral_repl.words import printable
 
@@ -159,7 +159,7 @@ def _report(script: str, done: list[Checked], output: Format) -> None:
         tried = (
             Tried(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code)) for c in checks
         )
-        write = outcomes.tap if output is Format.TAP else outcomes.junit
+        write = test_reports.tap if output is Format.TAP else test_reports.junit
         print(write([Tested(script, tuple(tried))]).rstrip())
 
 
@@ -186,9 +186,9 @@ def demo(
 ) -> None:
     """Run three nodes, kill one, and verify every run."""
     if agent:
-        from raftoral.cli.demo_agent import run_agent_demo
+        from raftoral.cli.demo.agent import run_agent_demo
 
         raise typer.Exit(run_agent_demo(keep=keep))
-    from raftoral.cli.demo import run_demo
+    from raftoral.cli.demo.main import run_demo
 
     raise typer.Exit(run_demo(runs, keep=keep))

@@ -28,7 +28,7 @@ from raftoral.formats import OLDEST
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from raftoral.cli.fitting import Shape
+    from raftoral.cli.compatibility import Shape
     from raftoral.client.clients import Client
     from raftoral.lang.differences import Difference
     from raftoral.registry.definition import Definition
@@ -329,7 +329,7 @@ def _checked(
     sample: bool,
 ) -> Report:
     """Compare a workflow with what is deployed, with the nodes and with the live runs."""
-    from raftoral.cli.fitting import ended_histories, live_histories, shapes
+    from raftoral.cli.compatibility import ended_histories, live_histories, shapes
     from raftoral.registry.contracts import is_mismatch
 
     definition, code = new
@@ -374,7 +374,7 @@ def _warnings(
     new: Sequence[Candidate],
 ) -> Iterator[str]:
     """Yield what is wrong with versions that are deployed already, which is no reason to refuse others."""
-    from raftoral.cli.fitting import LIVE
+    from raftoral.cli.compatibility import LIVE
     from raftoral.registry.contracts import is_mismatch
 
     old = [one.definition for one in candidates if one not in new and one.definition.kind == "rwf"]
