@@ -34,7 +34,7 @@ _Optional: TypeAlias = dict[frozenset[str], dict[str, bytes]]
 """By the keys that the objects of a class are stored with: the packed defaults of the fields that may be new."""
 
 
-class EarlierValues(Values):
+class PlainValues(Values):
     """`Values` without tags. What a client or a child run of a later release gives loses its tags first."""
 
     def data(self, value: object, at: str = "") -> Value:
@@ -138,7 +138,7 @@ class EarlierValues(Values):
         return (_less(stored, {*some}) for some in islice(fitting, FORMS_MAX))
 
 
-EARLIER_VALUES: Final = EarlierValues()
+EARLIER_VALUES: Final = PlainValues()
 
 
 def _optional(source: object) -> _Optional:

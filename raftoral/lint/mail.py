@@ -20,7 +20,7 @@ _NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update", "Callback": "cal
 
 
 @dataclass(frozen=True, slots=True)
-class Taking:
+class Receiver:
     """One place that takes a signal, an update or the value of a callback; name and type are expressions of ``function``."""
 
     noun: str
@@ -37,7 +37,7 @@ class Mail:
     """
 
     def __init__(self) -> None:
-        self.takings: list[Taking] = []
+        self.takings: list[Receiver] = []
         self.complete = True
 
     def read(self, names: Names, *, flow: bool) -> None:
@@ -58,7 +58,7 @@ class Mail:
         named = {one.arg: one.value for one in node.keywords}
         if effect in _NOUNS:
             given = dict(zip(("name", "kind"), node.args, strict=False)) | named
-            taking = Taking(
+            taking = Receiver(
                 _NOUNS[effect],
                 given.get("name", given.get("key")),
                 given.get("kind"),

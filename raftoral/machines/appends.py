@@ -17,7 +17,7 @@ from raftoral.replay.history import RunEnded, encode
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 
@@ -34,7 +34,7 @@ def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded |
     return RunEnded("terminated", history.too_long())
 
 
-def grow(step: Step, old: Run, run: Run, events: list[bytes]) -> Run:
+def grow(step: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
     """Append events to ``old``, which makes it ``run``; store it and emit the events."""
     grown = runs.append(step.txn, run, history.in_history(events), step.now)
     if not grown.warned and not is_short(grown.length, grown.size):
@@ -60,17 +60,17 @@ def is_short(length: int, size: int) -> bool:
     return 4 * length <= history.HISTORY_EVENTS_MAX and 4 * size <= history.HISTORY_BYTES_MAX
 
 
-def arrive(step: Step, old: Run, run: Run, event: history.Event) -> Run:
+def arrive(step: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
     """Append what reached a live run from outside, however long its history is."""
     return grow(step, old, run, [encode(event, floats=True)])
 
 
-def finish(step: Step, run: Run, event: RunEnded) -> Run:
+def finish(step: CommandContext, run: Run, event: RunEnded) -> Run:
     """End a run by the group itself."""
     return grow(step, run, ended(step, run, event), [encode(event)])
 
 
-def ended(step: Step, run: Run, event: RunEnded) -> Run:
+def ended(step: CommandContext, run: Run, event: RunEnded) -> Run:
     """Return the run as its end leaves it, and clear what only a live run has.
 
     A run that did not complete keeps its mailboxes: retried, it finds what it had not taken.

@@ -13,7 +13,7 @@ from raftoral.machines import keyspace
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 KEEPS_OWNERS: Final = keyspace.count_key("owners")
@@ -21,7 +21,7 @@ KEPT: Final = 32
 """How many owners and how many actions a run remembers: the newest."""
 
 
-def keep_owners(step: Step, _command: object) -> Result:
+def keep_owners(step: CommandContext, _command: object) -> Result:
     """Keep the owners of runs from now on."""
     step.txn.put(KEEPS_OWNERS, b"\1")
     return ["ok"]
@@ -54,7 +54,7 @@ def actions(reader: Reader, run_id: str) -> list[Any]:
     return [] if data is None else unpack_record(data)
 
 
-def note_action(step: Step, run_id: str, who: str, what: str) -> None:
+def note_action(step: CommandContext, run_id: str, who: str, what: str) -> None:
     """Note who has just changed a run."""
     found = [*actions(step.txn, run_id), [step.now, who[:200], what]]
     step.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.replay.history import CallbackEnded, CallbackOpened
     from raftoral.values import Value
@@ -130,7 +130,7 @@ def _digest(ok: bool, value: Value) -> bytes:
     return sha256(bare(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))).digest()
 
 
-def note_opened(step: Step, run: Run, event: CallbackOpened) -> None:
+def note_opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Keep a callback that stands in a history."""
     record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, step.now)
     _put(step.txn, run.id, event.path, record)
@@ -144,7 +144,7 @@ def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
 
 
 # ------------------------------------------------------------------ the owner's side
-def opened(step: Step, run: Run, event: CallbackOpened) -> None:
+def opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Open a callback; its token has to be one of this very step."""
     token = token_of(event.token)
     if (token.run_id, token.generation, token.path) != (run.id, run.generation, event.path):
@@ -154,7 +154,7 @@ def opened(step: Step, run: Run, event: CallbackOpened) -> None:
     note_opened(step, run, event)
 
 
-def timed_out(step: Step, run: Run, event: CallbackEnded) -> None:
+def timed_out(step: CommandContext, run: Run, event: CallbackEnded) -> None:
     """Complete a callback because its time is up; the group looks whether it is."""
     record = find(step.txn, run.id, event.path)
     if record is None or record.outcome:
@@ -169,7 +169,7 @@ def timed_out(step: Step, run: Run, event: CallbackEnded) -> None:
 
 
 # ------------------------------------------------------------------ the holder's side
-def complete(step: Step, command: commands.CompleteCallback) -> Result:
+def complete(step: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback, once."""
     run, path, record = _of_token(step, command.token)
     value = canonical(command.value, "what completes a callback")
@@ -187,7 +187,7 @@ def complete(step: Step, command: commands.CompleteCallback) -> Result:
     return ["ok", "completed"]
 
 
-def beat(step: Step, command: commands.BeatCallback) -> Result:
+def beat(step: CommandContext, command: commands.BeatCallback) -> Result:
     """Note that the holder of a token was heard of."""
     run, path, record = _of_token(step, command.token)
     _check_waits(run, path, record)
@@ -195,7 +195,7 @@ def beat(step: Step, command: commands.BeatCallback) -> Result:
     return ["ok", "beaten"]
 
 
-def _of_token(step: Step, text: str) -> tuple[Run, str, Open]:
+def _of_token(step: CommandContext, text: str) -> tuple[Run, str, Open]:
     token = token_of(text)
     run = runs.find(step.txn, token.run_id)
     record = None if run is None else find(step.txn, run.id, token.path)

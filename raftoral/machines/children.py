@@ -21,7 +21,7 @@ from raftoral.replay.history import EVENT_BYTES_MAX, ChildRequested
 if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.replay.history import Failure, RunEnded
 
@@ -68,7 +68,7 @@ def parent_of(data: bytes) -> Parent | None:
 
 
 # ------------------------------------------------------------------ the child's side
-def tell(step: Step, run: Run, event: RunEnded) -> Run:
+def tell(step: CommandContext, run: Run, event: RunEnded) -> Run:
     """Post the end of a run to the parent that awaits it; return the run as it is then."""
     parent = parent_of(run.parent)
     if parent is None or not parent.awaited:
@@ -123,7 +123,7 @@ def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
     return None if data is None else Child(*unpack_record(data))
 
 
-def ask(step: Step, run: Run, event: ChildRequested) -> Run:
+def ask(step: CommandContext, run: Run, event: ChildRequested) -> Run:
     """Post the start of a child, once for each step."""
     parent = Parent(run.id, run.keys, event.path, not event.detached, step.index)
     if event.id != parent.child() or not event.path or event.version < 0:
@@ -144,7 +144,7 @@ def ask(step: Step, run: Run, event: ChildRequested) -> Run:
     return run
 
 
-def ask_again(step: Step, run_id: RunId) -> None:
+def ask_again(step: CommandContext, run_id: RunId) -> None:
     """Post the starts of a run's open children once more, if they were dealt with."""
     lost = {
         path: child
@@ -164,7 +164,7 @@ def ask_again(step: Step, run_id: RunId) -> None:
             step.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
 
 
-def leave(step: Step, run: Run, path: str) -> None:
+def leave(step: CommandContext, run: Run, path: str) -> None:
     """Close a child that its parent no longer waits for, by its policy; its end is then dropped."""
     child = find(step.txn, run.id, path)
     if child is None:
@@ -174,14 +174,14 @@ def leave(step: Step, run: Run, path: str) -> None:
         outbox.close(step, child.begin, child.id, child.close)
 
 
-def leave_all(step: Step, run: Run) -> None:
+def leave_all(step: CommandContext, run: Run) -> None:
     """Close the children of a run that ends or begins again."""
     prefix = keyspace.child_key(run.id, "")
     for key in [key for key, _ in step.txn.scan(prefix)]:
         leave(step, run, key[len(prefix) :].decode())
 
 
-def settle(step: Step, run: Run, path: str) -> None:
+def settle(step: CommandContext, run: Run, path: str) -> None:
     """Forget a child whose end is taken; what asks for its start is not needed any more."""
     child = find(step.txn, run.id, path)
     assert child is not None, "the end of a child that is not open"

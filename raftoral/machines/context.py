@@ -28,7 +28,7 @@ class Refused(RaftoralError):
 
 
 @dataclass(slots=True)
-class Step:
+class CommandContext:
     """One command being applied at ``index``, at ``now`` on the group's clock.
 
     ``origin`` is the group and number of the message that the command came as, if it did.
@@ -41,7 +41,7 @@ class Step:
     origin: tuple[int, int] | None = None
 
 
-def found(step: Step, run_id: RunId) -> Run:
+def found(step: CommandContext, run_id: RunId) -> Run:
     """Return a run, or refuse."""
     run = runs.find(step.txn, run_id)
     if run is None:

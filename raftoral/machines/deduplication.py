@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
 
 REQUESTS_KEPT: Final = 64
 """How many answers are kept of a run or a schedule; a copy behind so many others is a new request."""
@@ -34,7 +34,7 @@ def check_request(request: str) -> str:
     return request
 
 
-def once(step: Step, key: bytes, request: str, change: Callable[[], Result]) -> Result:
+def once(step: CommandContext, key: bytes, request: str, change: Callable[[], Result]) -> Result:
     """Return the answer of ``change``, or the one that it gave when ``request`` came first.
 
     The answers are kept under ``key``, a refusal too: a copy of what was refused changes nothing

@@ -15,25 +15,25 @@ from raftoral.replay.history import AttemptFailed, encode, is_beside, is_kind
 
 if TYPE_CHECKING:
     from raftoral.kv import Transaction
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.replay.history import ActivityEnded, CellSet, HeartbeatNoted, TimerStarted
 
 
-def cell_set(step: Step, run: Run, event: CellSet) -> Run:
+def cell_set(step: CommandContext, run: Run, event: CellSet) -> Run:
     """Note a cell that lists may ask for."""
     if event.path in run.search:
         search.put(step, run, event.path, event.value)
     return run
 
 
-def timer_set(step: Step, run: Run, event: TimerStarted) -> Run:
+def timer_set(step: CommandContext, run: Run, event: TimerStarted) -> Run:
     """Set a timer."""
     step.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
     return run
 
 
-def check_fired(step: Step, run: Run, path: str) -> None:
+def check_fired(step: CommandContext, run: Run, path: str) -> None:
     """Refuse a timer that is not set, or not due."""
     due = step.txn.get(keyspace.timer_key(run.id, path))
     if due is None:
@@ -47,7 +47,7 @@ def timer_over(txn: Transaction, run: Run, path: str) -> None:
     txn.delete(keyspace.timer_key(run.id, path))
 
 
-def attempt_failed(step: Step, run: Run, event: AttemptFailed) -> Run:
+def attempt_failed(step: CommandContext, run: Run, event: AttemptFailed) -> Run:
     """Keep a failure that does not stand in the history; any failure removes the last heartbeat."""
     data = encode(event, floats=True)
     if is_beside(data):
@@ -55,7 +55,7 @@ def attempt_failed(step: Step, run: Run, event: AttemptFailed) -> Run:
     return attempt_over(step, run, event)
 
 
-def heartbeat_noted(step: Step, run: Run, event: HeartbeatNoted) -> Run:
+def heartbeat_noted(step: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
     """Keep the last heartbeat of an attempt, next to the failure of the attempt before."""
     known = step.txn.get(keyspace.attempts_key(run.id, event.path))
     events = [] if known is None else unpack_record(known)
@@ -68,7 +68,7 @@ def _keep_beside(txn: Transaction, run: Run, path: str, events: list[bytes]) -> 
     return run._replace(beside=run.beside + 1)
 
 
-def attempt_over(step: Step, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
+def attempt_over(step: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Forget what was kept beside the history of a step."""
     if run.beside:
         step.txn.delete(keyspace.attempts_key(run.id, event.path))

@@ -30,7 +30,7 @@ from raftoral.machines import (
     settling,
 )
 from raftoral.machines.base import Unreadable
-from raftoral.machines.context import Refused, Step
+from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.events import (
     Answered,
     Event,
@@ -91,7 +91,7 @@ class Execution:
         """
         now = max(at, runs.clock(txn))
         txn.put(keyspace.CLOCK, now.to_bytes(8, "big"))
-        step = Step(txn, index, now)
+        step = CommandContext(txn, index, now)
         return _apply(step, command, depth=0), step.events
 
     def clock(self, reader: Reader) -> Millis:
@@ -99,7 +99,7 @@ class Execution:
         return runs.clock(reader)
 
 
-_HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
+_HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] = {
     commands.Settle: settling.settle,
     commands.StartRun: generations.start,
     commands.Cancel: lifecycle.cancel,
@@ -144,7 +144,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[Step, Any], Result]]] = {
 }
 
 
-def _apply(step: Step, data: bytes, depth: int) -> Result:
+def _apply(step: CommandContext, data: bytes, depth: int) -> Result:
     """Apply one command. A `Many` holds no other, and a `Delivered` holds neither."""
     try:
         command = commands.decode(data)
@@ -175,17 +175,19 @@ def _apply(step: Step, data: bytes, depth: int) -> Result:
         return ["refused", refused.kind, str(refused)]
 
 
-def _whole(step: Step, handler: Callable[[Step, Any], Result], command: Command) -> Result:
+def _whole(
+    step: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
+) -> Result:
     """Apply a command wholly or not at all: it is played on a draft, which a refusal drops."""
     draft = Overlay(step.txn)
-    playing = Step(draft, step.index, step.now, [], step.origin)
+    playing = CommandContext(draft, step.index, step.now, [], step.origin)
     result = handler(playing, command)
     draft.pour(step.txn)
     step.events += playing.events
     return result
 
 
-def _by(step: Step, command: commands.By) -> Result:
+def _by(step: CommandContext, command: commands.By) -> Result:
     """Apply a request and note who sent it; one that is refused or repeated has no events, and is not noted."""
     result = _apply(step, command.command, depth=2)
     if result[0] == "ok" and step.events:
@@ -196,7 +198,7 @@ def _by(step: Step, command: commands.By) -> Result:
     return result
 
 
-def _delivered(step: Step, command: commands.Delivered) -> Result:
+def _delivered(step: CommandContext, command: commands.Delivered) -> Result:
     """Apply what comes from another group, unless it is a late copy."""
     if not outbox.take(step, command.group, command.number, command.low):
         return ["ok", "passed"]

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.replay.history import ContinuedAsNew, Event
 
 FORK_BYTES_MAX: Final = 384 * 1024
@@ -58,7 +58,7 @@ FORK_BYTES_MAX: Final = 384 * 1024
 
 
 # ------------------------------------------------------------------ restart
-def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
+def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     """Begin the next generation of a run with another input.
 
     Mailboxes and the ids seen stay, so does its owner. Timers, callbacks and searched cells go;
@@ -96,7 +96,7 @@ def restart(step: Step, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     return store(step, run, begun, events, [step.now] * len(events))
 
 
-def clear(step: Step, run: Run) -> None:
+def clear(step: CommandContext, run: Run) -> None:
     """Remove what was kept because of a run's history; not its mailboxes."""
     search.clear(step.txn, run)
     for section in (b"t/", b"k/", b"p/"):
@@ -104,7 +104,11 @@ def clear(step: Step, run: Run) -> None:
 
 
 def store(
-    step: Step, old: Run | None, run: Run, events: Sequence[Event], times: Sequence[Millis]
+    step: CommandContext,
+    old: Run | None,
+    run: Run,
+    events: Sequence[Event],
+    times: Sequence[Millis],
 ) -> Run:
     """Store a run with a new history in place of the old one; emit `Regenerated`."""
     run = run._replace(
@@ -121,7 +125,7 @@ def store(
 
 
 # ------------------------------------------------------------------ retry
-def retry(step: Step, command: commands.RetryRun) -> Result:
+def retry(step: CommandContext, command: commands.RetryRun) -> Result:
     """Let a run that ended and did not complete go on, from before what it failed by."""
     run = found(step, command.run_id)
     if run.generation > command.generation:
@@ -141,7 +145,7 @@ def retry(step: Step, command: commands.RetryRun) -> Result:
     return ["ok", "retried", run.generation]
 
 
-def start(step: Step, command: commands.StartRun) -> Result:
+def start(step: CommandContext, command: commands.StartRun) -> Result:
     """Begin a run, or join it. A child that failed goes on first if its parent was retried."""
     known = runs.find(step.txn, command.run_id)
     if (
@@ -160,7 +164,7 @@ def start(step: Step, command: commands.StartRun) -> Result:
     return result
 
 
-def _go_on(step: Step, run: Run, *, renewed: bool, thorough: bool) -> Run:
+def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
     """Begin the next generation of a run that ended, from before what it failed by.
 
     Attempts that are repeated have the idempotency keys that they had, unless those are ``renewed``.
@@ -208,7 +212,7 @@ def _go_on(step: Step, run: Run, *, renewed: bool, thorough: bool) -> Run:
     return store(step, run, begun, events, kept)
 
 
-def _renew_limits(step: Step, events: list[Event], times: list[Millis]) -> None:
+def _renew_limits(step: CommandContext, events: list[Event], times: list[Millis]) -> None:
     """Start the time limits of open steps again, by changing a history that is about to be stored."""
     waiting = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
@@ -225,7 +229,7 @@ def _renew_limits(step: Step, events: list[Event], times: list[Millis]) -> None:
         times.append(step.now)
 
 
-def rebuild(step: Step, run: Run, events: Sequence[Event]) -> None:
+def rebuild(step: CommandContext, run: Run, events: Sequence[Event]) -> None:
     """Keep beside a history what a settlement of its events would have left; no mail, no children."""
     for event in events:
         match event:
@@ -244,7 +248,7 @@ def rebuild(step: Step, run: Run, events: Sequence[Event]) -> None:
 
 
 # ------------------------------------------------------------------ fork
-def adopt(step: Step, command: commands.Adopt) -> Result:
+def adopt(step: CommandContext, command: commands.Adopt) -> Result:
     """Begin a run with the first events of another one."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import NodeId
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.values import Value
 
@@ -61,12 +61,12 @@ def check_live(run: Run) -> None:
         raise Refused("run_ended", f"run {run.id} has ended: it is {run.status}")
 
 
-def cancel(step: Step, command: commands.Cancel) -> Result:
+def cancel(step: CommandContext, command: commands.Cancel) -> Result:
     """Ask a run to stop, once: its code meets `Cancelled` at its next effect."""
     return _asked(step, command, _cancel)
 
 
-def _cancel(step: Step, run: Run, command: commands.Cancel) -> Result:
+def _cancel(step: CommandContext, run: Run, command: commands.Cancel) -> Result:
     if run.cancel_asked:
         return ["ok", "asked"]
     check_live(run)
@@ -78,7 +78,7 @@ def _cancel(step: Step, run: Run, command: commands.Cancel) -> Result:
     return ["ok", "cancelling"]
 
 
-def without_fault(step: Step, run: Run) -> Run:
+def without_fault(step: CommandContext, run: Run) -> Run:
     """Return a run that is to try its code again, or to clean up without it."""
     if not run.fault:
         return run
@@ -86,7 +86,7 @@ def without_fault(step: Step, run: Run) -> Run:
     return run._replace(fault="", status=status, reason=run.paused or "", resumed_at=step.now)
 
 
-def park(step: Step, command: commands.Park) -> Result:
+def park(step: CommandContext, command: commands.Park) -> Result:
     """Note why the owner of a run cannot go on with its code, or that it can again."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch or not run.owner:
@@ -103,12 +103,12 @@ def park(step: Step, command: commands.Park) -> Result:
     return ["ok", reason]
 
 
-def terminate(step: Step, command: commands.Terminate) -> Result:
+def terminate(step: CommandContext, command: commands.Terminate) -> Result:
     """End a run now."""
     return _asked(step, command, _terminate)
 
 
-def _terminate(step: Step, run: Run, command: commands.Terminate) -> Result:
+def _terminate(step: CommandContext, run: Run, command: commands.Terminate) -> Result:
     if run.status == TERMINATED:
         return ["ok", TERMINATED]
     check_live(run)
@@ -117,12 +117,12 @@ def _terminate(step: Step, run: Run, command: commands.Terminate) -> Result:
     return ["ok", TERMINATED]
 
 
-def skip(step: Step, command: commands.SkipStep) -> Result:
+def skip(step: CommandContext, command: commands.SkipStep) -> Result:
     """Let a compensation be that will never succeed: the code goes on as if it were done."""
     return _asked(step, command, _skip)
 
 
-def _skip(step: Step, run: Run, command: commands.SkipStep) -> Result:
+def _skip(step: CommandContext, run: Run, command: commands.SkipStep) -> Result:
     check_live(run)
     path, reason = command.step, check_reason(command.reason)
     if not path.startswith(UNDO):
@@ -141,12 +141,12 @@ def _skip(step: Step, run: Run, command: commands.SkipStep) -> Result:
     return ["ok", "skipped"]
 
 
-def pause(step: Step, command: commands.Pause) -> Result:
+def pause(step: CommandContext, command: commands.Pause) -> Result:
     """Let the owner begin nothing more; what is under way is still settled."""
     return _asked(step, command, _pause)
 
 
-def _pause(step: Step, run: Run, command: commands.Pause) -> Result:
+def _pause(step: CommandContext, run: Run, command: commands.Pause) -> Result:
     check_live(run)
     separate = command.separate and bool(run.queue)
     withdraws = separate and queued_runs.waits(run)
@@ -159,7 +159,7 @@ def _pause(step: Step, run: Run, command: commands.Pause) -> Result:
     return ["ok", PAUSED]
 
 
-def _hold(step: Step, old: Run, run: Run, reason: str) -> None:
+def _hold(step: CommandContext, old: Run, run: Run, reason: str) -> None:
     paused = run._replace(
         paused=reason,
         status=status_of(run.owner, reason, run.fault),
@@ -168,7 +168,7 @@ def _hold(step: Step, old: Run, run: Run, reason: str) -> None:
     arrive(step, old, paused, history.Paused(reason))
 
 
-def resume(step: Step, command: commands.Resume) -> Result:
+def resume(step: CommandContext, command: commands.Resume) -> Result:
     """Lift a pause. A run that waits in its queue, and is not paused by a user, starts before its turn."""
     if step.origin is not None:
         run = found(step, command.run_id)
@@ -178,7 +178,7 @@ def resume(step: Step, command: commands.Resume) -> Result:
     return _asked(step, command, _resume)
 
 
-def _resume(step: Step, run: Run, _command: commands.Resume) -> Result:
+def _resume(step: CommandContext, run: Run, _command: commands.Resume) -> Result:
     check_live(run)
     if queued_runs.is_withdrawn(run) and not run.cancel_asked:
         place = queued_runs.ask(step, run, *run.queue[1:]).queue
@@ -191,7 +191,7 @@ def _resume(step: Step, run: Run, _command: commands.Resume) -> Result:
     ]
 
 
-def _unparked(step: Step, run: Run, *, confirm: bool = False) -> Run:
+def _unparked(step: CommandContext, run: Run, *, confirm: bool = False) -> Run:
     """Have the code of a run tried again: it may have been slow only. ``confirm`` clears `Run.restored`."""
     if not (run.fault or confirm):
         return run
@@ -201,7 +201,7 @@ def _unparked(step: Step, run: Run, *, confirm: bool = False) -> Run:
     return tried
 
 
-def _release(step: Step, run: Run) -> str:
+def _release(step: CommandContext, run: Run) -> str:
     """Lift both holds of a run; return its status."""
     if run.paused is None:
         return run.status
@@ -216,7 +216,7 @@ def _release(step: Step, run: Run) -> str:
     return resumed.status
 
 
-def grant(step: Step, command: commands.Grant) -> Result:
+def grant(step: CommandContext, command: commands.Grant) -> Result:
     """Start a run that waits for this permit; return a permit that its run no longer wants."""
     run = found(step, command.run_id)
     if not run.live or queued_runs.is_withdrawn(run) or run.queue[:1] != (command.session,):
@@ -226,14 +226,16 @@ def grant(step: Step, command: commands.Grant) -> Result:
     return ["ok", _release(step, run) if queued_runs.waits(run) else run.status]
 
 
-def _asked(step: Step, command: C, change: Callable[[Step, Run, C], Result]) -> Result:
+def _asked(
+    step: CommandContext, command: C, change: Callable[[CommandContext, Run, C], Result]
+) -> Result:
     """Change a run as a user asks, the same request once."""
     run = found(step, command.run_id)
     key = keyspace.requests_key(run.id)
     return deduplication.once(step, key, command.request, lambda: change(step, run, command))
 
 
-def child_done(step: Step, command: commands.ChildEnded) -> Result:
+def child_done(step: CommandContext, command: commands.ChildEnded) -> Result:
     """Give a child's end to the parent that awaits it; to any other it is nothing.
 
     The answer is ok in both cases: the child's group has done its duty.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
     from raftoral.machines.commands import CountRuns
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 
@@ -140,7 +140,7 @@ def counts(reader: Reader) -> Counts:
     return Counts(by_status, outbox.count(reader), of("schedules"))
 
 
-def count_more(step: Step, command: CountRuns) -> Result:
+def count_more(step: CommandContext, command: CountRuns) -> Result:
     """Count the next runs behind the cursor; see `raftoral.machines.counters`."""
     txn, prefix = step.txn, keyspace.LISTS + keyspace.EVERYTHING
     cursor = txn.get(counters.CURSOR) or prefix

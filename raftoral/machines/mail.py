@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.replay.history import UpdateAnswered
     from raftoral.values import Value
@@ -58,7 +58,7 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 
 
 # ------------------------------------------------------------------ delivering
-def signal(step: Step, command: commands.Signal) -> Result:
+def signal(step: CommandContext, command: commands.Signal) -> Result:
     """Put a signal into its mailbox, once."""
     run = found(step, command.run_id)
     if step.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
@@ -67,7 +67,7 @@ def signal(step: Step, command: commands.Signal) -> Result:
     return ["ok", "delivered"]
 
 
-def update(step: Step, command: commands.Update) -> Result:
+def update(step: CommandContext, command: commands.Update) -> Result:
     """Put an update into its mailbox, once; return its answer if it was answered already."""
     run = found(step, command.run_id)
     if step.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
@@ -81,7 +81,9 @@ def update(step: Step, command: commands.Update) -> Result:
     return ["ok", "seen"]
 
 
-def _deliver(step: Step, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes) -> None:
+def _deliver(
+    step: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
+) -> None:
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended; it takes no more {kind.noun}s")
     check_key(name)
@@ -110,12 +112,12 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 
 
 # ------------------------------------------------------------------ taking
-def take(step: Step, run: Run, event: SignalReceived) -> None:
+def take(step: CommandContext, run: Run, event: SignalReceived) -> None:
     """Take the oldest signal of its name; any other is refused."""
     _remove_oldest(step.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 
-def answer(step: Step, run: Run, event: UpdateAnswered) -> None:
+def answer(step: CommandContext, run: Run, event: UpdateAnswered) -> None:
     """Take the oldest update of its name and keep its answer."""
     name, number = _remove_oldest(step.txn, run.id, UPDATE, event.update_id, event.value)
     data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
@@ -124,7 +126,7 @@ def answer(step: Step, run: Run, event: UpdateAnswered) -> None:
     step.events.append(Answered(run.id, event.update_id))
 
 
-def set_aside(step: Step, command: commands.SetAside) -> Result:
+def set_aside(step: CommandContext, command: commands.SetAside) -> Result:
     """Keep a signal that does not fit, out of its mailbox, and let the run look for the next one."""
     run = found(step, command.run_id)
     if not run.live or run.epoch != command.epoch:

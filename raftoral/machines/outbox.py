@@ -17,7 +17,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, runs
-from raftoral.machines.context import Refused, Step
+from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.events import OutboxGrew
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def _decode(data: bytes) -> Message:
 
 
 # ------------------------------------------------------------------ the sender's side
-def post(step: Step, message: Message) -> int:
+def post(step: CommandContext, message: Message) -> int:
     """Add a message and return its number, which is never 0."""
     number = keyspace.number_of(step.txn.get(keyspace.LAST_MESSAGE)) + 1
     step.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(number))
@@ -117,7 +117,7 @@ def check_room(reader: Reader) -> None:
         )
 
 
-def close(step: Step, number: int, run_id: RunId, how: str) -> None:
+def close(step: CommandContext, number: int, run_id: RunId, how: str) -> None:
     """Cancel or terminate a run that message ``number`` begins, but not before it was begun."""
     key = keyspace.message_key(number)
     data = step.txn.get(key)
@@ -129,12 +129,12 @@ def close(step: Step, number: int, run_id: RunId, how: str) -> None:
     step.txn.put(key, encode(replace(begin, then=how)))
 
 
-def _post_close(step: Step, run_id: RunId, how: str) -> None:
+def _post_close(step: CommandContext, run_id: RunId, how: str) -> None:
     kind = commands.Terminate if how == TERMINATE else commands.Cancel
     post(step, Say(run_id, kind(run_id, CLOSED).encode()))
 
 
-def done(step: Step, command: commands.OutboxDone) -> list[Any]:
+def done(step: CommandContext, command: commands.OutboxDone) -> list[Any]:
     """Remove messages that were handled; the answer says how many there were."""
     removed = 0
     for number in command.numbers:
@@ -192,7 +192,7 @@ def count(reader: Reader) -> int:
 
 
 # ------------------------------------------------------------------ the receiver's side
-def take(step: Step, group: int, number: int, low: int) -> bool:
+def take(step: CommandContext, group: int, number: int, low: int) -> bool:
     """Return whether to handle message ``number`` of ``group``: it may be the first copy."""
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")
@@ -202,13 +202,13 @@ def take(step: Step, group: int, number: int, low: int) -> bool:
     return True
 
 
-def passed(step: Step, command: commands.Passed) -> list[Any]:
+def passed(step: CommandContext, command: commands.Passed) -> list[Any]:
     """Note what another group has handled."""
     pass_to(step, command.group, command.low)
     return ["ok"]
 
 
-def pass_to(step: Step, group: int, low: int) -> None:
+def pass_to(step: CommandContext, group: int, low: int) -> None:
     """Note that nothing of ``group`` below ``low`` comes any more, and let go of what it began."""
     key = keyspace.expected_key(group)
     if low > keyspace.number_of(step.txn.get(key)):
@@ -216,13 +216,13 @@ def pass_to(step: Step, group: int, low: int) -> None:
     _let_go(step, group)
 
 
-def let_go(step: Step) -> None:
+def let_go(step: CommandContext) -> None:
     """Let go of more of what messages began that cannot come again; some of it may be left over."""
     for group in [keyspace.number_of(key[2:]) for key, _ in step.txn.scan(keyspace.EXPECTED)]:
         _let_go(step, group)
 
 
-def _let_go(step: Step, group: int) -> None:
+def _let_go(step: CommandContext, group: int) -> None:
     expected = keyspace.number_of(step.txn.get(keyspace.expected_key(group)))
     end = keyspace.began_key(group, expected, "")
     began = islice(step.txn.scan(keyspace.began_prefix(group)), RELEASED_AT_ONCE)
@@ -233,7 +233,7 @@ def _let_go(step: Step, group: int) -> None:
             runs.put(step.txn, run._replace(origin=()), run)
 
 
-def begun(step: Step, run: Run) -> Run:
+def begun(step: CommandContext, run: Run) -> Run:
     """Return the run with the message that asked for it, a copy of which may still come."""
     if step.origin is None or run.origin >= step.origin:
         return run

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 NOBODY_YET: Final = "no member of the group is up yet"
@@ -60,7 +60,7 @@ def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
     return [] if data is None else unpack_record(data)
 
 
-def own_slots(step: Step, command: commands.OwnSlots) -> Result:
+def own_slots(step: CommandContext, command: commands.OwnSlots) -> Result:
     """Store the slots that the group owns."""
     if len(command.bitmap) != SLOTS // 8:
         raise UsageError(f"a slot map has {SLOTS // 8} bytes, not {len(command.bitmap)}")
@@ -68,7 +68,7 @@ def own_slots(step: Step, command: commands.OwnSlots) -> Result:
     return ["ok"]
 
 
-def publish(step: Step, command: commands.Publish) -> Result:
+def publish(step: CommandContext, command: commands.Publish) -> Result:
     """Note a member that is up; a new incarnation of it gets the parked runs to try."""
     if command.node == NOBODY:
         raise UsageError("node 0 is nobody")
@@ -94,7 +94,7 @@ def publish(step: Step, command: commands.Publish) -> Result:
     return ["ok", "published"]
 
 
-def take_over(step: Step, command: commands.TakeOver) -> Result:
+def take_over(step: CommandContext, command: commands.TakeOver) -> Result:
     """Spread some runs of the lost node over the living members."""
     if command.lost == NOBODY:
         raise UsageError("node 0 is nobody")
@@ -115,7 +115,7 @@ def take_over(step: Step, command: commands.TakeOver) -> Result:
     return ["ok", len(moved)]
 
 
-def hand_over(step: Step, command: commands.HandOver) -> Result:
+def hand_over(step: CommandContext, command: commands.HandOver) -> Result:
     """Give a run to one member, or to one that has not given it up yet."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
@@ -145,7 +145,7 @@ def hand_over(step: Step, command: commands.HandOver) -> Result:
     return ["ok", home]
 
 
-def migrate(step: Step, command: commands.Migrate) -> Result:
+def migrate(step: CommandContext, command: commands.Migrate) -> Result:
     """Give a run other code, which its owner has compared with the history."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or (run.epoch, run.chain) != (command.epoch, command.chain):
@@ -190,7 +190,7 @@ def _store_lacking(txn: Transaction, lacking: list[list[Any]]) -> None:
         txn.delete(keyspace.LACKING)
 
 
-def housed(step: Step, run: Run) -> Run:
+def housed(step: CommandContext, run: Run) -> Run:
     """Return a run that begins, or begins again, with an owner, a new epoch and its status."""
     owner = home_of(run.id, runs.members_up(step.txn))
     return run._replace(
@@ -203,7 +203,7 @@ def housed(step: Step, run: Run) -> Run:
 
 
 def _assign(
-    step: Step,
+    step: CommandContext,
     run_id: RunId,
     owner: NodeId,
     *,

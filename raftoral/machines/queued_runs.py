@@ -21,14 +21,14 @@ from raftoral.machines.outbox import Say
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 
 REASON: Final = "it waits in queue "
 
 
-def ask(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
+def ask(step: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
     """Return the run with a place in a queue, and ask there for its permit."""
     outbox.check_room(step.txn)
     again = f" {run.length}" if run.needs_permit else ""  # One entry may ask more than once.
@@ -71,14 +71,14 @@ def as_grant(message: bytes) -> bytes:
     return message
 
 
-def ask_again(step: Step, run_id: RunId) -> None:
+def ask_again(step: CommandContext, run_id: RunId) -> None:
     """Ask for the permit of a live run once more; if it goes on already, it does."""
     run = runs.find(step.txn, run_id)
     if run is not None and run.queue and not is_withdrawn(run):
         runs.put(step.txn, ask(step, run, *run.queue[1:]), run)
 
 
-def leave(step: Step, run: Run, session: str = "") -> None:
+def leave(step: CommandContext, run: Run, session: str = "") -> None:
     """Give back the place or the permit of a run, if it has a queue; or those of an earlier ``session``."""
     if run.queue:
         name, queue = session or run.queue[0], run.queue[1]

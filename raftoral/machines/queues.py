@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
 
 LEASE_S: Final = 8.0
 """How long a node may use its permits after it sent a turn that was answered."""
@@ -80,7 +80,7 @@ class _Ticket(NamedTuple):
 
 
 # ------------------------------------------------------------------ commands
-def put(step: Step, command: commands.PutQueue) -> Result:
+def put(step: CommandContext, command: commands.PutQueue) -> Result:
     """Set the limits of a queue. What code declares counts if it differs from what code said before."""
     name = check_key(command.queue)
     check_slot(step.txn, name)
@@ -103,7 +103,7 @@ def put(step: Step, command: commands.PutQueue) -> Result:
     return once(step, _of(b"g", name), command.request, change)
 
 
-def ask(step: Step, command: commands.AskPermits) -> Result:
+def ask(step: CommandContext, command: commands.AskPermits) -> Result:
     """Take a turn of a session: what it gives back, and what it asks for.
 
     The answer has the numbers of the calls that hold a permit: of those asked for now, or of all if there
@@ -145,7 +145,7 @@ def ask(step: Step, command: commands.AskPermits) -> Result:
     return ["ok", held, others]
 
 
-def tend(step: Step, command: commands.TendQueues) -> Result:
+def tend(step: CommandContext, command: commands.TendQueues) -> Result:
     """End the sessions that have taken no turn since, and grant what time allows by now."""
     if len(command.sessions) != len(command.turns):
         raise UsageError("each session has a turn")
@@ -160,7 +160,7 @@ def tend(step: Step, command: commands.TendQueues) -> Result:
 
 # ------------------------------------------------------------------ sessions and their calls
 def _enter(
-    step: Step, session: str, number: int, queue: str, key: str, priority: int, since: int
+    step: CommandContext, session: str, number: int, queue: str, key: str, priority: int, since: int
 ) -> str:
     """Put a call where it waits for a permit; return its queue."""
     check_key(queue)
@@ -179,7 +179,7 @@ def _enter(
     return queue
 
 
-def _leave(step: Step, session: str, number: int) -> str:
+def _leave(step: CommandContext, session: str, number: int) -> str:
     """Drop a call, whether it waits or holds a permit; return its queue, empty if it is not there."""
     call = _call(session, number)
     held = step.txn.get(_HELD + call)
@@ -201,21 +201,21 @@ def _leave(step: Step, session: str, number: int) -> str:
     return queue.name
 
 
-def _end(step: Step, name: str) -> list[str]:
+def _end(step: CommandContext, name: str) -> list[str]:
     """End a session with all its calls; return their queues."""
     step.txn.delete(_session_key(name))
     numbers = [*_numbers(step.txn, _HELD, name), *_numbers(step.txn, _WAITING, name)]
     return [_leave(step, name, number) for number in numbers]
 
 
-def end_runs(step: Step) -> None:
+def end_runs(step: CommandContext) -> None:
     """Drop what all runs have in the queues of this group; they ask again."""
     for key, _ in list(step.txn.scan(_RUNS)):
         _end(step, key[len(_RUNS) :].decode())
 
 
 # ------------------------------------------------------------------ granting
-def _grant(step: Step, names: Iterable[str]) -> None:
+def _grant(step: CommandContext, names: Iterable[str]) -> None:
     """Give permits to those who wait in these queues, as far as the limits allow."""
     for name in dict.fromkeys(filter(None, names)):
         while (queue := find(step.txn, name)) and (head := _next(step.txn, queue, step.now)):
@@ -236,7 +236,7 @@ def _grant(step: Step, names: Iterable[str]) -> None:
             _tell(step, call[:-9].decode(), keyspace.number_of(call[-8:]))
 
 
-def _tell(step: Step, name: str, number: int) -> None:
+def _tell(step: CommandContext, name: str, number: int) -> None:
     """Bring the news of a permit to who waits for it: a node, or a run in another group."""
     holder = session(step.txn, name)
     if holder is not None and holder.run_id:
@@ -262,7 +262,7 @@ def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | No
     return None
 
 
-def _look_at(step: Step, queue: Queue, lane: bytes, more: int) -> None:
+def _look_at(step: CommandContext, queue: Queue, lane: bytes, more: int) -> None:
     """Have the first call of a lane stand where permits are granted, unless the lane is full.
 
     A lane is all calls of one key. ``more`` is by how many its permits have changed.
@@ -287,7 +287,7 @@ def _look_at(step: Step, queue: Queue, lane: bytes, more: int) -> None:
         step.txn.delete(key)
 
 
-def _keep_begins(step: Step, queue: Queue) -> Queue:
+def _keep_begins(step: CommandContext, queue: Queue) -> Queue:
     """Return the queue with the newest begins where its rate, which may be another now, looks for them."""
     prefix = _of(b"b", queue.name)
     begins = sorted(data for _, data in step.txn.scan(prefix))
@@ -367,7 +367,7 @@ def _queue(name: str, data: bytes) -> Queue:
     return Queue(name, limits and Limits(*limits), declared and Limits(*declared), *counts)
 
 
-def _store(step: Step, queue: Queue) -> None:
+def _store(step: CommandContext, queue: Queue) -> None:
     key = _QUEUES + queue.name.encode()
     if queue.limits is None and not queue.held and not queue.waiting:
         step.txn.delete(key)  # Only a mistyped name.

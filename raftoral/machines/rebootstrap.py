@@ -30,7 +30,7 @@ from raftoral.registry import catalog
 if TYPE_CHECKING:
     from raftoral.ids import Index
     from raftoral.kv import Transaction
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
 
 GAP: Final = 2**20
 """By how much numbers go on behind those that may have been given and are not known here."""
@@ -62,7 +62,7 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
     return NodeId(node)
 
 
-def ask_again(step: Step) -> None:
+def ask_again(step: CommandContext) -> None:
     """Let an execution group go on beside groups whose states are from other moments.
 
     Another group may have forgotten what this one has settled with it, or know more than this one. So

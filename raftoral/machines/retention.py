@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
 
 AGEING_MAX: Final = 60_000
 """How much older a group gets between two `Forget`, at most. Leaders propose one every ten seconds,
@@ -26,7 +26,7 @@ so that a clock that is set forward by a week makes the group a minute older.
 """
 
 
-def age(step: Step) -> Millis:
+def age(step: CommandContext) -> Millis:
     """Return how old the group is now, in milliseconds."""
     stored = step.txn.get(keyspace.AGE) or bytes(16)
     then, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
@@ -46,7 +46,7 @@ def lacks_settings(reader: Reader) -> bool:
     return any(True for _ in reader.scan(keyspace.MIGRATED))
 
 
-def retain(step: Step, command: commands.Retain) -> Result:
+def retain(step: CommandContext, command: commands.Retain) -> Result:
     """Give some migrated runs their retention, which a8fbda7 kept in the settings of its nodes."""
     txn = step.txn
     keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
@@ -63,7 +63,7 @@ def retain(step: Step, command: commands.Retain) -> Result:
     return ["ok", len(keys)]
 
 
-def forget(step: Step, command: commands.Forget) -> Result:
+def forget(step: CommandContext, command: commands.Forget) -> Result:
     """Remove histories, runs and ids whose time is over.
 
     Nothing that another group still needs is in an index here: a child whose end is not reported
@@ -86,7 +86,7 @@ def forget(step: Step, command: commands.Forget) -> Result:
     return ["ok", command.limit - left]
 
 
-def _remove(step: Step, run_id: RunId, generation: int, limit: int) -> int:
+def _remove(step: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
     """Remove the history of a generation, with the last one the run; return the number of keys."""
     run = runs.find(step.txn, run_id)
     assert run is not None, "an index names a run that is not there"

@@ -19,23 +19,23 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 
 # ------------------------------------------------------------------ in the schedule's group
-def add(step: Step, schedule: str, run_id: RunId, begun: int = 0) -> None:
+def add(step: CommandContext, schedule: str, run_id: RunId, begun: int = 0) -> None:
     """Count a run as live until it reports its end; ``begun`` is the message that starts it, if any."""
     step.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
     ask(step, schedule, run_id)
 
 
-def ask(step: Step, schedule: str, run_id: RunId) -> None:
+def ask(step: CommandContext, schedule: str, run_id: RunId) -> None:
     """Ask a run to report its end to a schedule."""
     outbox.post(step, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
 
 
-def remove(step: Step, schedule: str, run_id: str) -> bool:
+def remove(step: CommandContext, schedule: str, run_id: str) -> bool:
     """Stop counting a run; return whether it was counted."""
     key = keyspace.scheduled_key(schedule, run_id)
     if step.txn.get(key) is None:
@@ -50,7 +50,7 @@ def first(reader: Reader, schedule: str) -> str:
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
 
 
-def close_all(step: Step, schedule: str, how: str) -> None:
+def close_all(step: CommandContext, schedule: str, how: str) -> None:
     """Cancel or terminate the runs, each once."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, data in [*step.txn.scan(prefix)]:
@@ -60,7 +60,7 @@ def close_all(step: Step, schedule: str, how: str) -> None:
             step.txn.put(key, pack_record([begun, True]))
 
 
-def ask_again(step: Step, schedule: str) -> None:
+def ask_again(step: CommandContext, schedule: str) -> None:
     """Ask all the runs once more, since a restored group may have lost the request."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, _ in [*step.txn.scan(prefix)]:
@@ -74,7 +74,7 @@ def live_ids(reader: Reader, prefix: str) -> Iterator[str]:
         yield key[len(keyspace.LIVE) :].decode()
 
 
-def report_end(step: Step, command: commands.ReportEnd) -> Result:
+def report_end(step: CommandContext, command: commands.ReportEnd) -> Result:
     """Have a run report its end to its schedule, at once if it is not live."""
     run = runs.find(step.txn, runs.check_run_id(command.run_id))
     schedule = runs.check_run_id(command.schedule)
@@ -86,7 +86,7 @@ def report_end(step: Step, command: commands.ReportEnd) -> Result:
     return ["ok", "asked"]
 
 
-def announce(step: Step, run: Run) -> None:
+def announce(step: CommandContext, run: Run) -> None:
     """Notify the schedule of a run, if it has one, that the run is live again."""
     parent = parent_of(run.parent)
     if parent is not None and not parent.path:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
 
 SCHEDULES_MAX: Final = 10_000
 ID_LENGTH_MAX: Final = 170
@@ -135,7 +135,7 @@ def run_id_of(schedule: str, at: Millis) -> RunId:
 
 
 # ------------------------------------------------------------------ what operators do
-def put(step: Step, command: commands.PutSchedule) -> Result:
+def put(step: CommandContext, command: commands.PutSchedule) -> Result:
     """Store a schedule, or another one in its place."""
     _check_id(command.schedule)
     check_slot(step.txn, command.schedule)
@@ -163,7 +163,7 @@ def put(step: Step, command: commands.PutSchedule) -> Result:
     return ["ok", "stored", new.revision]
 
 
-def pause(step: Step, command: commands.PauseSchedule) -> Result:
+def pause(step: CommandContext, command: commands.PauseSchedule) -> Result:
     """Stop a schedule from firing; runs that wait for another are left out."""
     known = _found(step.txn, command.schedule)
 
@@ -177,7 +177,7 @@ def pause(step: Step, command: commands.PauseSchedule) -> Result:
     return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
 
 
-def resume(step: Step, command: commands.ResumeSchedule) -> Result:
+def resume(step: CommandContext, command: commands.ResumeSchedule) -> Result:
     """Let a paused schedule fire again."""
     known = _found(step.txn, command.schedule)
 
@@ -190,7 +190,7 @@ def resume(step: Step, command: commands.ResumeSchedule) -> Result:
     return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
 
 
-def drop(step: Step, command: commands.DropSchedule) -> Result:
+def drop(step: CommandContext, command: commands.DropSchedule) -> Result:
     """Remove a schedule; its runs go on."""
     known = find(step.txn, command.schedule)
     if known is None:
@@ -207,7 +207,7 @@ def drop(step: Step, command: commands.DropSchedule) -> Result:
     return ["ok", "dropped"]
 
 
-def backfill(step: Step, command: commands.Backfill) -> Result:
+def backfill(step: CommandContext, command: commands.Backfill) -> Result:
     """Start the runs of moments that did not fire, without regard to what goes on."""
     known = _found(step.txn, command.schedule)
     if command.revision != known.revision:
@@ -235,7 +235,7 @@ def _check_count(started: Sized) -> None:
         )
 
 
-def _track(step: Step, schedule: Schedule, run_id: str, begun: int = 0) -> None:
+def _track(step: CommandContext, schedule: Schedule, run_id: str, begun: int = 0) -> None:
     """Have the overlap rule count a run until it ends."""
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
         raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
@@ -246,7 +246,7 @@ def _track(step: Step, schedule: Schedule, run_id: str, begun: int = 0) -> None:
 
 
 # ------------------------------------------------------------------ what the leader and runs report
-def fired(step: Step, command: commands.Fired) -> Result:
+def fired(step: CommandContext, command: commands.Fired) -> Result:
     """Let a schedule that is due start a run, or leave it out; note when it is due next."""
     known = _found(step.txn, command.schedule)
     if (command.revision, command.at) != (known.revision, known.due):
@@ -270,7 +270,7 @@ def fired(step: Step, command: commands.Fired) -> Result:
     return ["ok", new.current]
 
 
-def run_live(step: Step, command: commands.ScheduledLive) -> Result:
+def run_live(step: CommandContext, command: commands.ScheduledLive) -> Result:
     """Count a run again that was retried."""
     known = find(step.txn, command.schedule)
     if known is None or known.plan.overlap == ALLOW:
@@ -279,7 +279,7 @@ def run_live(step: Step, command: commands.ScheduledLive) -> Result:
     return ["ok", "told"]
 
 
-def run_ended(step: Step, command: commands.ScheduledEnded) -> Result:
+def run_ended(step: CommandContext, command: commands.ScheduledEnded) -> Result:
     """Note that a run that others wait for has ended; behind the last of them, start the one that waits."""
     known = find(step.txn, command.schedule)
     if known is None:
@@ -298,7 +298,7 @@ def run_ended(step: Step, command: commands.ScheduledEnded) -> Result:
     return ["ok", "told"]
 
 
-def _begin_next(step: Step, schedule: Schedule) -> Schedule:
+def _begin_next(step: CommandContext, schedule: Schedule) -> Schedule:
     if schedule.missed and not 0 < schedule.waiting < schedule.missed[0]:
         return _begin(step, schedule, schedule.missed[0], awaited=True)
     if schedule.waiting:
@@ -306,11 +306,11 @@ def _begin_next(step: Step, schedule: Schedule) -> Schedule:
     return schedule
 
 
-def _is_busy(step: Step, schedule: Schedule) -> bool:
+def _is_busy(step: CommandContext, schedule: Schedule) -> bool:
     return bool(schedule.current or scheduled_runs.first(step.txn, schedule.id))
 
 
-def not_begun(step: Step, command: commands.NotBegun) -> Result:
+def not_begun(step: CommandContext, command: commands.NotBegun) -> Result:
     """Count no run for a message that began none."""
     message = outbox.find(step.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
@@ -321,7 +321,7 @@ def not_begun(step: Step, command: commands.NotBegun) -> Result:
     return ["ok", "told"]
 
 
-def _begin_or_wait(step: Step, schedule: Schedule, at: Millis) -> Schedule:
+def _begin_or_wait(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     overlap = schedule.plan.overlap
     if overlap in (SKIP, BUFFER_ONE) and step.now - at > LATE_MS:
         return _make_up(step, schedule, at)
@@ -341,7 +341,7 @@ def _begin_or_wait(step: Step, schedule: Schedule, at: Millis) -> Schedule:
     return replace(schedule, waiting=at)
 
 
-def _make_up(step: Step, schedule: Schedule, at: Millis) -> Schedule:
+def _make_up(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     """Begin the run of a missed time, or let it wait for its turn."""
     missed = [*schedule.missed, at]
     if len(missed) > MISSED_MAX:  # after several standstills
@@ -352,7 +352,7 @@ def _make_up(step: Step, schedule: Schedule, at: Millis) -> Schedule:
 
 
 def _post_start(
-    step: Step, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
+    step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
 ) -> tuple[RunId, int]:
     """Post the start of the run of a time; return its id and the number of the message."""
     spec = schedule.plan
@@ -363,13 +363,13 @@ def _post_start(
     return run_id, outbox.post(step, replace(begin, restored=lost))
 
 
-def _begin(step: Step, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
+def _begin(step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
     run_id, number = _post_start(step, schedule, at, awaited=awaited, buffered=awaited)
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
 
 
-def ask_again(step: Step, schedule: Schedule) -> None:
+def ask_again(step: CommandContext, schedule: Schedule) -> None:
     """Post the start of the run that a schedule waits for once more, if it was dealt with."""
     scheduled_runs.ask_again(step, schedule.id)
     if schedule.current and outbox.find(step.txn, schedule.begun) is None:
@@ -383,7 +383,7 @@ def _left_out(schedule: Schedule, times: int = 1) -> Schedule:
     return replace(schedule, left_out=schedule.left_out + times)
 
 
-def _too_late(step: Step, spec: Spec, at: Millis) -> bool:
+def _too_late(step: CommandContext, spec: Spec, at: Millis) -> bool:
     return bool(spec.catch_up) and step.now - at > spec.catch_up
 
 
@@ -426,7 +426,7 @@ def _bounded(spec: Spec, at: Millis) -> Millis:
     return NEVER if spec.end_at and at > spec.end_at else at
 
 
-def _store(step: Step, new: Schedule, old: Schedule | None) -> None:
+def _store(step: CommandContext, new: Schedule, old: Schedule | None) -> None:
     before, after = None if old is None else old.due, new.due
     if before != after:
         if before is not None:

@@ -16,7 +16,7 @@ from raftoral.replay.history import EVENT_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.values import Value
 
@@ -36,7 +36,7 @@ def check_names(names: list[str]) -> None:
             raise UsageError(f"{name!r:.60} names no cell that could be searched")
 
 
-def put(step: Step, run: Run, path: str, value: Value) -> None:
+def put(step: CommandContext, run: Run, path: str, value: Value) -> None:
     """Note the new value of a cell that is searched."""
     data = untagged(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
     _drop(step.txn, run, path)

@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
     from raftoral.machines import commands
     from raftoral.machines.base import Result
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
 
 
-def settle(step: Step, command: commands.Settle) -> Result:
+def settle(step: CommandContext, command: commands.Settle) -> Result:
     """Extend a run's history, or say where it stands."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or not run.owner:
@@ -85,49 +85,49 @@ _LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
 
 
 # ------------------------------------------------------------------ one event
-def _timer_fired(step: Step, run: Run, event: history.TimerFired) -> Run:
+def _timer_fired(step: CommandContext, run: Run, event: history.TimerFired) -> Run:
     event_state.check_fired(step, run, event.path)
     event_state.timer_over(step.txn, run, event.path)
     return run
 
 
-def _taken(step: Step, run: Run, event: history.SignalReceived) -> Run:
+def _taken(step: CommandContext, run: Run, event: history.SignalReceived) -> Run:
     mail.take(step, run, event)
     event_state.timer_over(step.txn, run, event.path)
     return run
 
 
-def _updated(step: Step, run: Run, event: history.UpdateAnswered) -> Run:
+def _updated(step: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
     mail.answer(step, run, event)
     return run._replace(behind=event.update_id) if event.ok else run
 
 
-def _child_left(step: Step, run: Run, event: history.ChildAbandoned) -> Run:
+def _child_left(step: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
     children.leave(step, run, event.path)
     return run
 
 
-def _callback_opened(step: Step, run: Run, event: history.CallbackOpened) -> Run:
+def _callback_opened(step: CommandContext, run: Run, event: history.CallbackOpened) -> Run:
     callbacks.opened(step, run, event)
     return run
 
 
-def _callback_done(step: Step, run: Run, event: history.CallbackEnded) -> Run:
+def _callback_done(step: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
     callbacks.timed_out(step, run, event)
     return run
 
 
-def _ended(_step: Step, run: Run, event: RunEnded) -> Run:
+def _ended(_step: CommandContext, run: Run, event: RunEnded) -> Run:
     if event.status == "terminated":
         raise UsageError("only a group terminates a run")
     return run
 
 
-def _never(_step: Step, _run: Run, event: history.Event) -> Run:
+def _never(_step: CommandContext, _run: Run, event: history.Event) -> Run:
     raise UsageError(f"only a group writes {type(event).__name__} into a history")
 
 
-_TAKE: Final[dict[type[history.Event], Callable[[Step, Run, Any], Run]]] = {
+_TAKE: Final[dict[type[history.Event], Callable[[CommandContext, Run, Any], Run]]] = {
     history.AttemptFailed: event_state.attempt_failed,
     history.HeartbeatNoted: event_state.heartbeat_noted,
     history.ActivityEnded: event_state.attempt_over,

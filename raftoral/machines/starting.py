@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     from raftoral.machines import commands
     from raftoral.machines.base import Result
     from raftoral.machines.children import Parent
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.purged_runs import Removed
 
 LIVE_RUNS_MAX: Final = 200_000
 
 
-def start(step: Step, command: commands.StartRun) -> Result:
+def start(step: CommandContext, command: commands.StartRun) -> Result:
     """Begin a run, or join it."""
     parent = parent_of(command.parent)
     _check_id(command.run_id, parent)
@@ -96,7 +96,7 @@ def checked_rules(number: int) -> int:
     return number
 
 
-def in_queue(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
+def in_queue(step: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
     """Return a run that begins as it is while it waits in a queue; ask there for its permit."""
     check_key(queue)
     if not 1 <= priority <= PRIORITY_LAST:
@@ -107,7 +107,7 @@ def in_queue(step: Step, run: Run, queue: str, key: str, priority: int) -> Run:
     return run._replace(paused=why, status=status, reason=why if run.owner else run.reason)
 
 
-def _replace(step: Step, old: Run) -> None:
+def _replace(step: CommandContext, old: Run) -> None:
     """Remove a run that another one of its id takes the place of, but for its history."""
     search.clear(step.txn, old)
     runs.remove(step.txn, old)
@@ -141,7 +141,7 @@ def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
     return Refused(code if same else "run_conflict", advice)
 
 
-def _next_generation(step: Step, command: commands.StartRun) -> int:
+def _next_generation(step: CommandContext, command: commands.StartRun) -> int:
     """Return the generation of a run that replaces none; refuse an id that a removed run has."""
     retention.check_cleared(step.txn, command.run_id)
     known = purged_runs.find(step.txn, command.run_id)
@@ -156,7 +156,7 @@ def _next_generation(step: Step, command: commands.StartRun) -> int:
     return known.generation + 1
 
 
-def _new(step: Step, command: commands.StartRun, old: Run | None, generation: int) -> Run:
+def _new(step: CommandContext, command: commands.StartRun, old: Run | None, generation: int) -> Run:
     """Return the new run; it is kept no shorter than ``old``, whose place it takes."""
     owner = owners.chosen(step.txn, command)
     return Run(
@@ -225,7 +225,9 @@ def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:
     return old is not None and new is not None and new.path != "" and old.asked < new.asked
 
 
-def join(step: Step, known: Run, command: commands.StartRun, parent: Parent | None) -> Result:
+def join(
+    step: CommandContext, known: Run, command: commands.StartRun, parent: Parent | None
+) -> Result:
     """Leave the run as it is; a parent that awaits it gets its end, even if it got it before."""
     run = outbox.begun(step, known)
     if parent is not None and parent.awaited:

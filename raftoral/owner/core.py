@@ -110,7 +110,7 @@ WITHHELD: Final = "the reason is not stored, since the run is encrypted"
 """Stands in the log for a reason that may quote values."""
 
 
-class Opened(Protocol):
+class Decrypted(Protocol):
     """The plain forms of what the owner of an encrypted run reads from its group."""
 
     def event(self, stored: bytes) -> bytes:
@@ -126,7 +126,7 @@ class Opened(Protocol):
         ...
 
 
-class Surroundings(Protocol):
+class OwnerEnvironment(Protocol):
     """What the owner of a run sees around it."""
 
     @property
@@ -181,7 +181,7 @@ class AttemptEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class HeartbeatTold:
+class HeartbeatReported:
     """The attempt under way at ``path`` reported its progress, which the next one will know."""
 
     path: str
@@ -276,7 +276,7 @@ class OwnerChanged:
 Input: TypeAlias = (
     Committed
     | AttemptEnded
-    | HeartbeatTold
+    | HeartbeatReported
     | PartDone
     | AttemptHeld
     | StepRefused
@@ -361,7 +361,7 @@ class RunOwner:
         self,
         me: NodeId,
         run: Run,
-        around: Surroundings,
+        around: OwnerEnvironment,
         *,
         events_max: int = 1_000_000,
         refusal: Callable[[ComputeWait], str] = lambda _wait: "",
@@ -373,7 +373,7 @@ class RunOwner:
         self._refusal = refusal
         self.run = run
         self.replay: Replay | None = None
-        self.opened: Opened | None = None
+        self.opened: Decrypted | None = None
         self.chain = b""
         """The digest of the history as far as it was fed."""
         self.stuck = ""
@@ -437,7 +437,7 @@ class RunOwner:
                 if wait is not None:
                     self._permits.pop(path, None)
                     self._answer(path, self._attempt_event(wait, happened))
-            case HeartbeatTold(path, details):
+            case HeartbeatReported(path, details):
                 if path in self._attempts:
                     self._answer(path + BEAT, encode(HeartbeatNoted(path, details)))
             case PartDone(path, part, value):

@@ -115,7 +115,7 @@ LONG_MS: Final = 3_600_000
 """A loss after so long starts the count again: the step did not end the owner, or not soon."""
 
 
-class Facts(Protocol):
+class RunState(Protocol):
     """What a decision may ask about a run and its surroundings."""
 
     def now(self) -> Millis:
@@ -166,7 +166,7 @@ class Facts(Protocol):
         ...
 
 
-def decide(wait: Wait, facts: Facts) -> Decision:
+def decide(wait: Wait, facts: RunState) -> Decision:
     """Return what the owner does next for ``wait``."""
     match wait:
         case ComputeWait():
@@ -196,7 +196,7 @@ def decide(wait: Wait, facts: Facts) -> Decision:
 
 
 # ------------------------------------------------------------------ activities
-def _compute(wait: ComputeWait, facts: Facts) -> Decision:
+def _compute(wait: ComputeWait, facts: RunState) -> Decision:
     known = facts.answered(wait.path, wait.call)
     if known is not None:
         return Settle(known)
@@ -265,7 +265,7 @@ def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = (
 
 
 def attempted(
-    wait: ComputeWait, outcome: Value | BaseException, facts: Facts
+    wait: ComputeWait, outcome: Value | BaseException, facts: RunState
 ) -> ActivityEnded | AttemptFailed:
     """Return the event of an attempt that ended: in a stored value, or in an exception.
 
@@ -364,11 +364,11 @@ def _timer(path: str, due: Millis | None) -> Decision:
     return Later() if due is None else Settle(TimerStarted(path, due))
 
 
-def _when(due: Millis, facts: Facts, event: Event) -> Decision:
+def _when(due: Millis, facts: RunState, event: Event) -> Decision:
     return Settle(event) if facts.now() >= due else Later(due)
 
 
-def _signal(wait: SignalWait, facts: Facts) -> Decision:
+def _signal(wait: SignalWait, facts: RunState) -> Decision:
     mail = facts.signal(wait.effect.name)
     if mail is not None:
         try:
@@ -381,7 +381,7 @@ def _signal(wait: SignalWait, facts: Facts) -> Decision:
     return _when(wait.due, facts, TimerFired(wait.path))
 
 
-def _update(wait: UpdateWait, facts: Facts) -> Decision:
+def _update(wait: UpdateWait, facts: RunState) -> Decision:
     mail = facts.request(wait.effect.name)
     if mail is None:
         return Later()
@@ -408,7 +408,7 @@ def _answered(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     return True, answer
 
 
-def _noted(path: str, effect: Now | Random | Uuid, facts: Facts) -> ValueRecorded:
+def _noted(path: str, effect: Now | Random | Uuid, facts: RunState) -> ValueRecorded:
     match effect:
         case Now():
             return ValueRecorded(path, "now", facts.now())
@@ -428,7 +428,7 @@ def _uuid(number: int) -> str:
     return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
 
-def _callback(wait: CallbackWait, facts: Facts) -> Decision:
+def _callback(wait: CallbackWait, facts: RunState) -> Decision:
     now = facts.now()
     limits = [] if wait.due is None else [(wait.due, "Timeout", "nobody completed it in time")]
     if wait.beat:

@@ -75,7 +75,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.packing import UnreadableValue, call_bytes, is_same_call
 from raftoral.replay.rules import for_language, rules_of
-from raftoral.replay.scheduler import Advancing, Begin, Body, Observer
+from raftoral.replay.scheduler import Begin, Body, Observer, Scheduler
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -103,7 +103,7 @@ CLOSING_YIELDS_MAX: Final = 100
 """How many effects of `finally` blocks are ignored before a closed generator is left alone."""
 
 
-class Replay(Advancing):
+class Replay(Scheduler):
     """One run's branches and their place in the history.
 
     Feed it every committed event in order. After each, `outbox` holds the events (as bytes) that

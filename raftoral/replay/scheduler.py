@@ -1,6 +1,6 @@
 """Advances the generators of one run: takes what they yield, begins and ends their branches.
 
-Owns `Advancing`, the half of a replay that faces the code. Everything here follows from the events
+Owns `Scheduler`, the half of a replay that faces the code. Everything here follows from the events
 that were fed before; nothing is decided by the order in which generators happen to be resumed,
 since one is resumed only for an event, and branches begin and end in the order of the log.
 """
@@ -148,7 +148,7 @@ Begin: TypeAlias = "Callable[[RunStarted], Body]"
 Observer: TypeAlias = "Callable[[str, str], None]"
 
 
-class Advancing:
+class Scheduler:
     """The code's half of `raftoral.replay.interpreter.Replay`; see there."""
 
     def __init__(self, run_id: RunId, *, lockstep: bool, observe: Observer | None) -> None:
@@ -756,7 +756,7 @@ class Advancing:
         return f"{name}:{line}" if line else name
 
 
-def _is_bug_in(replay: weakref.ref[Advancing], error: BaseException) -> bool:
+def _is_bug_in(replay: weakref.ref[Scheduler], error: BaseException) -> bool:
     advancing = replay()
     return advancing is not None and advancing.is_bug(error)
 

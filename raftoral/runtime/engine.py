@@ -34,7 +34,7 @@ from raftoral.registry.loader import Loader
 from raftoral.runtime.base.backpressure import lanes
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import joining
-from raftoral.runtime.cluster.join_handler import Admission
+from raftoral.runtime.cluster.join_handler import JoinHandler
 from raftoral.runtime.cluster.keys import Keys
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.names import Names
@@ -42,13 +42,13 @@ from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.cluster.registration import deploy_all, settle_in, until_copied
 from raftoral.runtime.cluster.seeds import Seeds
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
-from raftoral.runtime.environment import Parts, real_parts
+from raftoral.runtime.environment import Environment, real_parts
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
 from raftoral.runtime.execution.threads import is_exiting
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.monitoring.handovers import serve_busy
-from raftoral.runtime.monitoring.health import Told
+from raftoral.runtime.monitoring.health import LoggedWarnings
 from raftoral.runtime.monitoring.state import (
     cluster_view,
     groups_of_all,
@@ -105,7 +105,7 @@ class Engine:
         config: NodeConfig,
         registry: Registry,
         application: asyncio.AbstractEventLoop,
-        parts: Parts | None = None,
+        parts: Environment | None = None,
         claim: Claim | None = None,
     ) -> None:
         """``parts`` is what the node takes from the machine; the real ones, if it is None.
@@ -150,8 +150,8 @@ class Engine:
         self._names: Names | None = None
         self._background: list[asyncio.Task[None]] = []
         self.transport = self._parts.transport
-        self._admission = Admission(self.transport)
-        self._told = Told()
+        self._admission = JoinHandler(self.transport)
+        self._told = LoggedWarnings()
 
     def _certified(self, config: NodeConfig) -> tuple[NodeConfig, Tls | None]:
         """Load the certificates, if there are any: the node is called what its own one says."""

@@ -18,7 +18,7 @@ from raftoral.groups.clock import SystemClock
 from raftoral.ids import NodeId
 from raftoral.runtime.execution.watchdog import Watchdog
 from raftoral.storage.base import MigrationNeeded
-from raftoral.storage.disk_space import Room, room_of
+from raftoral.storage.disk_space import DiskSpace, room_of
 from raftoral.storage.folder import Claim
 from raftoral.storage.memory import MemoryNodeStore
 from raftoral.storage.rocks import RocksNodeStore
@@ -54,7 +54,7 @@ class Network(Transport, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class Environment:
     """The machine around one node. Each text that ``unique`` makes is a new one."""
 
     clock: Clock
@@ -63,7 +63,7 @@ class Parts:
     watchdog: Watchdog
     transport: Network
     open_store: Callable[[], NodeStore]
-    room: Callable[[], Room] = Room
+    room: Callable[[], DiskSpace] = DiskSpace
     """How much room the disk has."""
     give_back: Callable[[], object] = bool
     """Gives memory that is free back to the system."""
@@ -83,7 +83,7 @@ async def open_folder(path: str, claim: Claim | None, report: Callable[[str], No
         return RocksNodeStore(path, held.copy())
 
 
-def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) -> Parts:
+def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) -> Environment:
     """Return the clock, the chance, the sockets and the disk of this machine.
 
     ``claim`` is that to the data folder, if this process has it already.
@@ -95,7 +95,7 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
         log.warning("no data folder is set: this node keeps its data in memory only")
         return MemoryNodeStore()
 
-    return Parts(
+    return Environment(
         clock,
         chance,
         lambda: uuid4().hex[:12],
@@ -109,7 +109,7 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
             insecure=config.insecure,
         ),
         open_store,
-        Room if config.data is None else partial(room_of, config.data),
+        DiskSpace if config.data is None else partial(room_of, config.data),
         _give_back(),
         None if config.data is None else partial(open_folder, config.data, claim),
     )

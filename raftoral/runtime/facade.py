@@ -61,7 +61,7 @@ PARAMETERS_KEPT_S: Final = 60.0
 """How long the parameter names of a deployed workflow are cached."""
 
 
-class Performing(ABC):
+class OperationCaller(ABC):
     """An object that executes operations: a `Node` or a client."""
 
     @property
@@ -87,7 +87,7 @@ class Performing(ABC):
         return self._transport.stream(op)
 
 
-class RunCalls(Performing):
+class RunCalls(OperationCaller):
     """The methods of `Node` for runs."""
 
     async def _bring(self, workflow: Workflow[Any, Any]) -> None:
@@ -504,7 +504,7 @@ class RunCalls(Performing):
         return page
 
 
-class ScheduleCalls(Performing):
+class ScheduleCalls(OperationCaller):
     """The methods of `Node` for schedules."""
 
     async def put_schedule(
@@ -585,7 +585,7 @@ class ScheduleCalls(Performing):
         return await self._perform(ops.schedules.BackfillSchedule(id, start, end))
 
 
-class ClusterCalls(Performing):
+class ClusterCalls(OperationCaller):
     """The methods of `Node` for definitions and for the cluster."""
 
     @abstractmethod
@@ -792,7 +792,7 @@ class ClusterCalls(Performing):
         return self._stream(ops.cluster.Backup())
 
 
-class AccessCalls(Performing):
+class AccessCalls(OperationCaller):
     """The methods of `Node` for tokens and certificates."""
 
     async def create_token(

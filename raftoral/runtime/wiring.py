@@ -14,31 +14,31 @@ from raftoral.runtime.backup.backups import Backups
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.cluster.access import Access
-from raftoral.runtime.cluster.disk_rollback import Resets
-from raftoral.runtime.cluster.node_reports import Conditions
+from raftoral.runtime.cluster.disk_rollback import RollbackDetector
+from raftoral.runtime.cluster.node_reports import NodeReports
 from raftoral.runtime.cluster.releases import Releases
 from raftoral.runtime.cluster.removal import Removal
-from raftoral.runtime.control.forking import Forking
+from raftoral.runtime.control.forking import ForkService
 from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
 from raftoral.runtime.control.requests import Requests
 from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.definitions.canaries import Canaries
-from raftoral.runtime.definitions.deploying import Deploying
+from raftoral.runtime.definitions.deploying import DefinitionService
 from raftoral.runtime.definitions.drafts import Drafts
 from raftoral.runtime.definitions.edits import Edits
 from raftoral.runtime.definitions.versions import Versions
 from raftoral.runtime.history.histories import Histories
 from raftoral.runtime.history.replays import Replays
-from raftoral.runtime.history.reporting import Reporting
-from raftoral.runtime.monitoring.replica_check import Comparing
-from raftoral.runtime.queues.leader import Tending
+from raftoral.runtime.history.reporting import EndedRunReporter
+from raftoral.runtime.monitoring.replica_check import ReplicaChecker
+from raftoral.runtime.queues.leader import QueueLeader
 from raftoral.runtime.queues.permits import Permits
 from raftoral.runtime.queues.queues import Queues
-from raftoral.runtime.schedules.firing import Firing
+from raftoral.runtime.schedules.firing import ScheduleRunner
 from raftoral.runtime.schedules.schedules import Schedules
 from raftoral.runtime.visibility.counts import Counts
-from raftoral.runtime.visibility.enable_counts import Keeping
+from raftoral.runtime.visibility.enable_counts import CountEnabler
 from raftoral.runtime.visibility.listing import Listing
 from raftoral.runtime.visibility.lookup import Lookup
 
@@ -81,7 +81,7 @@ class Services:
         )
         self.subscriptions = Subscriptions(self.routing)
         edits = Edits(self.routing, loader, watchdog) if config.dev else None
-        self.definitions = Deploying(self.routing, edits, _verifier(config.deploy_key))
+        self.definitions = DefinitionService(self.routing, edits, _verifier(config.deploy_key))
         self.lookup = Lookup(self.routing, self.subscriptions, executors)
         self.listing = Listing(self.routing, self.lookup, lambda: host.stamp_now(MANAGEMENT))
         self.counts = Counts(self.routing, self.lookup, self.listing, executors)
@@ -96,21 +96,21 @@ class Services:
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
-        self.forking = Forking(self.lookup, self.histories, self.starts)
+        self.forking = ForkService(self.lookup, self.histories, self.starts)
         self.schedules = Schedules(
             self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
         )
         self.queues = Queues(self.routing, unique, {each.name for each in loader.queues()})
         self.permits = Permits(self.routing, unique, wall)
         self.backups = Backups(self.routing, host, unique)
-        self._resets = Resets(self.routing, host)
-        self.conditions = Conditions(self.routing, host, condition)
-        self.comparing = Comparing(self.routing, host)
+        self._resets = RollbackDetector(self.routing, host)
+        self.conditions = NodeReports(self.routing, host, condition)
+        self.comparing = ReplicaChecker(self.routing, host)
         self._outboxes = Outboxes(self.routing, self.starts, self.lookup)
-        self._firing = Firing(self.routing, host.stamp_now)
-        self._tending = Tending(self.routing, self.permits, host.stamp_now)
-        self.reporting = Reporting(self.routing, self.histories, loader.interceptors)
-        self._keeping = Keeping(self.routing, host)
+        self._firing = ScheduleRunner(self.routing, host.stamp_now)
+        self._tending = QueueLeader(self.routing, self.permits, host.stamp_now)
+        self.reporting = EndedRunReporter(self.routing, self.histories, loader.interceptors)
+        self._keeping = CountEnabler(self.routing, host)
         self.canaries = Canaries(host, self.routing, self.definitions)
         self._drafts = Drafts(host, self.versions)
 

@@ -31,7 +31,7 @@ class Level(IntEnum):
     """What is left is for a clean end: the node makes way, or its groups write no more."""
 
 
-class Room(NamedTuple):
+class DiskSpace(NamedTuple):
     """The bytes that are free on a disk, and all that it has; 0 of 0 for a node without a disk."""
 
     free: int = 0
@@ -55,13 +55,13 @@ class Room(NamedTuple):
         return Level.FILLING if self.free < soon else Level.AMPLE
 
 
-def room_of(path: str) -> Room:
+def room_of(path: str) -> DiskSpace:
     """Return the room of the disk that holds ``path``; `StorageFailed` if it does not answer."""
     try:
         seen = disk_usage(path)
     except OSError as error:
         raise StorageFailed(f"cannot see how much room {path} has: {error.strerror}") from error
-    return Room(seen.free, seen.total)
+    return DiskSpace(seen.free, seen.total)
 
 
 def group_level(voters: int, answering: Sequence[Level]) -> Level | None:

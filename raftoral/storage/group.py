@@ -23,7 +23,7 @@ from raftoral.kv import Overlay, prefix_end
 from raftoral.raft.messages import ConfState, EntryKind, HardState, Snapshot, SnapshotMeta
 from raftoral.storage import records
 from raftoral.storage.log import StoredLog
-from raftoral.storage.range_cache import Fronts
+from raftoral.storage.range_cache import RangeCache
 from raftoral.storage.snapshots import SnapshotExport, SnapshotImport
 
 if TYPE_CHECKING:
@@ -366,7 +366,7 @@ class _MachineRange:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self.cache: dict[bytes, bytes | None] = {}
-        self._fronts = Fronts()
+        self._fronts = RangeCache()
 
     def forget(self) -> None:
         self.cache.clear()

@@ -88,7 +88,7 @@ class Front:
         self.values[key] = value if len(value) <= VALUE_BYTES_MAX else None
 
 
-class Fronts:
+class RangeCache:
     """The fronts of one machine. Every write to its stored keys has to pass `write`."""
 
     def __init__(self) -> None:

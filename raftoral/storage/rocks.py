@@ -47,7 +47,7 @@ from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Usage
 from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption
-from raftoral.storage.wal import Room, cut
+from raftoral.storage.wal import Preallocator, cut
 from raftoral.system import after_fork
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class RocksDisk:
             self._folder.close()
             raise
         self._views: WeakSet[RocksView] = WeakSet()
-        self._room = Room(Path(self._folder.database))
+        self._room = Preallocator(Path(self._folder.database))
         self._plain = WriteOptions()
 
     def get(self, key: bytes) -> bytes | None:

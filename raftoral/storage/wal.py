@@ -41,7 +41,7 @@ _HEADER: Final = 7
 _RECYCLED: Final = frozenset({5, 6, 7, 8, 11})
 
 
-class Room:
+class Preallocator:
     """Makes the log that RocksDB writes now longer than what it holds."""
 
     def __init__(self, database: Path) -> None:

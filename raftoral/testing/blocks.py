@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.lang.check.test_blocks import Expectation, Happening, Mocked, Trial, Wanted
+    from raftoral.lang.check.test_blocks import Expectation, Mocked, TestEvent, Trial, Wanted
     from raftoral.lang.compile import Compiled, WorkflowUnit
     from raftoral.lang.ir import Node
     from raftoral.lang.source import Span
@@ -183,7 +183,7 @@ class _Trying:
         self.trial = trial
         self.crash_behind = crash_behind
         self.fault = fault
-        self.early: list[Happening] = []
+        self.early: list[TestEvent] = []
         unit = next(
             one
             for one in compiled.units
@@ -358,7 +358,7 @@ class _Trying:
         if run_id == _RUN and isinstance(event, RunEnded):
             self.ended_at = self.world.clock
 
-    def happen(self, one: Happening) -> None:
+    def happen(self, one: TestEvent) -> None:
         world = self.world
         run_id: str | None = _RUN
         if one.child:
@@ -382,10 +382,10 @@ class _Trying:
             case _:
                 self.complete(one, run_id)
 
-    def payload(self, one: Happening) -> dict[str, Any]:
+    def payload(self, one: TestEvent) -> dict[str, Any]:
         return {name: self.value(node) for name, node in one.given}
 
-    def complete(self, one: Happening, run_id: str) -> None:
+    def complete(self, one: TestEvent, run_id: str) -> None:
         tokens = [
             event.token
             for event in self.world.events(run_id)

@@ -43,7 +43,7 @@ from raftoral.owner.core import (
     AttemptEnded,
     AttemptHeld,
     Committed,
-    HeartbeatTold,
+    HeartbeatReported,
     MailArrived,
     OwnerChanged,
     Parked,
@@ -470,7 +470,7 @@ class World:
             if limit < span:
                 span, result = limit, as_error(failure)
         if pulse.told != known:
-            live.core.step(HeartbeatTold(wait.path, unpack(pulse.told)))
+            live.core.step(HeartbeatReported(wait.path, unpack(pulse.told)))
         began_at = self._lost.pop((run.id, wait.path), self.clock)
         ends_at = Millis(began_at + span)
         return Attempt(wait.effect, wait.attempt, began_at, ends_at, result, context)

@@ -60,7 +60,7 @@ class Known(NamedTuple):
 
     queue: deque[Recorded]
     wait: Wait | None
-    run: Continuing
+    run: ForkRun
 
 
 def fresh(code: Code, run_id: str, started: h.RunStarted, old: History | None = None) -> History:
@@ -87,7 +87,7 @@ def first_event(given: Value, at: int, parent: str = "", generation: int = 0) ->
     return h.RunStarted("", 0, "", given, Millis(at), parent, generation, CURRENT.number)
 
 
-class Continuing:
+class ForkRun:
     """A run that goes on after its first events; ``cut_of`` says how many. It is also the `Facts` of its owner."""
 
     def __init__(
@@ -111,13 +111,13 @@ class Continuing:
         self._asked = {
             e.path: e for e in base.trace.events[:cut] if isinstance(e, h.ChildRequested)
         }
-        self._spare, self.children = {**base.spare}, dict[str, Continuing]()
+        self._spare, self.children = {**base.spare}, dict[str, ForkRun]()
         self._closed = False
         common.runs += 1
         for path, child in base.children.items():
             if path in self._asked or (path == NEXT and self.is_over):
                 if path == NEXT or base.runs_again(path):
-                    self.children[path] = Continuing(common, child, cut_of, depth + 1)
+                    self.children[path] = ForkRun(common, child, cut_of, depth + 1)
             else:
                 self._spare[path] = child
 
@@ -133,10 +133,10 @@ class Continuing:
         return is_last or len(self._events) >= 2 * h.HISTORY_EVENTS_MAX
 
     @property
-    def _newest(self) -> Continuing:
+    def _newest(self) -> ForkRun:
         return self.children[NEXT]._newest if NEXT in self.children else self  # noqa: SLF001
 
-    def tree(self) -> Iterator[Continuing]:
+    def tree(self) -> Iterator[ForkRun]:
         """Yield this run and all below it."""
         yield self
         for child in self.children.values():
@@ -371,7 +371,7 @@ class Continuing:
         if self._depth >= DEPTH_MAX or self._common.runs >= RUNS_MAX:
             return
         base = fresh(code, run_id, started, self._spare.pop(path, None))
-        child = self.children[path] = Continuing(self._common, base, lambda _: 1, self._depth + 1)
+        child = self.children[path] = ForkRun(self._common, base, lambda _: 1, self._depth + 1)
         if path == NEXT:  # What was not taken is kept.
             child.mail, child.requests = self.mail + child.mail, self.requests + child.requests
             self.mail, self.requests = [], []

@@ -17,7 +17,7 @@ from raftoral.errors import UsageError
 from raftoral.owner.decisions import Later
 from raftoral.replay import history as h
 from raftoral.replay.waits import ComputeWait, TimerWait
-from raftoral_repl.fork_run import Common, Continuing
+from raftoral_repl.fork_run import Common, ForkRun
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Forking:
         chance = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - the same fork each time
         self._common = Common(clock, turn, chance, {**base.mocks}, base.is_local)
         cut_of = (lambda each: len(each.times)) if is_end else _cuts(base, route, cut, clock)
-        self._top = self.run = Continuing(self._common, base, cut_of)
+        self._top = self.run = ForkRun(self._common, base, cut_of)
         for path in route:
             if path not in self.run.children:
                 raise UsageError(
@@ -82,9 +82,7 @@ class Forking:
         self.go_on()
         return replace(self._top.history(), name=name, parent=self._base, change=change)
 
-    def _choices(
-        self, *, recorded: bool
-    ) -> tuple[list[Known], list[tuple[Continuing, Wait, object]]]:
+    def _choices(self, *, recorded: bool) -> tuple[list[Known], list[tuple[ForkRun, Wait, object]]]:
         known, new = [], []
         for run in self._top.tree():
             if not run.is_over:
@@ -120,7 +118,7 @@ class Forking:
         return True
 
 
-def _alarms(new: list[tuple[Continuing, Wait, object]]) -> list[int]:
+def _alarms(new: list[tuple[ForkRun, Wait, object]]) -> list[int]:
     return [
         at for *_, each in new if (at := getattr(each, "at", None) or getattr(each, "until", None))
     ]

@@ -353,7 +353,7 @@ RECORDS = """
 
 MOVED = {
     "machines.access:Token": "machines.tokens:Token",
-    "machines.again:Known": "machines.retry.reuse:Known",
+    "machines.again:Known": "machines.retry.reuse:ReusableStep",
     "machines.counting:Cause": "machines.counters:Cause",
     "machines.removed:Removed": "machines.purged_runs:Removed",
 }

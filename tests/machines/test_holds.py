@@ -19,7 +19,7 @@ from raftoral.machines.commands import (
     RetryRun,
     Terminate,
 )
-from raftoral.machines.context import Step
+from raftoral.machines.context import CommandContext
 from raftoral.machines.rebootstrap import ask_again
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from tests.machines.group import Group, R
@@ -102,7 +102,7 @@ def test_a_run_that_has_started_keeps_its_permit_while_it_is_paused() -> None:
     group.do(Terminate(B, ""), Terminate(C, ""), pause(A, "it waits in queue q"))
     assert not queued_runs.waits(group.run("a"))
     assert group.settle(ContinuedAsNew({}), run_id="a")[0] == "ok"
-    ask_again(Step(group.state, Index(group.index + 1_000), Millis(group.now)))
+    ask_again(CommandContext(group.state, Index(group.index + 1_000), Millis(group.now)))
     group.carry()
     assert (group.run("a").status, group.queue()) == ("paused", (1, 0))
     group.do(Resume(A))
@@ -113,7 +113,7 @@ def test_neither_a_cancel_nor_a_recovery_lifts_a_pause() -> None:
     """Once resumed, a cancelled run does not wait for its turn."""
     group = Holds()
     group.do(pause(B), Cancel(B, ""))
-    ask_again(Step(group.state, Index(group.index + 1_000), Millis(group.now)))
+    ask_again(CommandContext(group.state, Index(group.index + 1_000), Millis(group.now)))
     group.carry()
     assert (group.run("b").reason, group.queue()) == ("audit", (1, 1))
     group.do(Resume(B))

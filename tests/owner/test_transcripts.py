@@ -51,7 +51,7 @@ class Story:
         self.proposed: list[core.Ready] = []
         self.owner: RunOwner
 
-    # -------------------------------------------------------------- `core.Surroundings`
+    # -------------------------------------------------------------- `core.OwnerEnvironment`
     @property
     def reader(self) -> Reader:
         """The group's state."""
@@ -105,7 +105,7 @@ class Story:
 
     def do_beat(self, path: str, value: str) -> None:
         """Have an attempt tell how far it is."""
-        self.owner.step(core.HeartbeatTold(path, value))
+        self.owner.step(core.HeartbeatReported(path, value))
 
     def do_permit(self, path: str, held: str = "yes") -> None:
         """Have a queue give a permit, or (``held=no``) have the place in it lost."""

@@ -32,7 +32,7 @@ from raftoral.ids import NodeId
 from raftoral.machines.command_codec import Decoder
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
-from raftoral.runtime.environment import Parts
+from raftoral.runtime.environment import Environment
 from raftoral.runtime.facade import RunCalls
 from raftoral.runtime.handlers import LocalTransport
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore, MemoryView
@@ -148,7 +148,7 @@ async def node(**settings):
         return f"{next(numbers):012}"
 
     transport = Alone(MemoryNetwork(clock.wall), Local("", NodeId(0), ""), config.listen)
-    parts = Parts(
+    parts = Environment(
         clock, random.Random(1).randrange, unique, Unwatched(1e6), transport, lambda: store
     )
     registry = Registry(workflows=[chain, mixed], activities=[add, fail])

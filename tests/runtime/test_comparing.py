@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftoral.errors import NotLeader, Unavailable
-from raftoral.runtime.monitoring.replica_check import Comparing
+from raftoral.runtime.monitoring.replica_check import ReplicaChecker
 
 
 def test_a_deposed_leader_leaves_no_failed_calls_behind(caplog):
@@ -19,7 +19,7 @@ def test_a_deposed_leader_leaves_no_failed_calls_behind(caplog):
     async def main():
         group = Mock(**{"raw.conf.members.return_value": [2, 3]})
         group.hold = lambda seconds: (7, 1) if seconds else _deposed()
-        comparing = Comparing(Mock(call=call, node=1), Mock(groups={1: group}))
+        comparing = ReplicaChecker(Mock(call=call, node=1), Mock(groups={1: group}))
         with pytest.raises(NotLeader):
             await comparing.compare(1)
 

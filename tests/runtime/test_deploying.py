@@ -32,7 +32,7 @@ def test_a_text_is_compiled_in_another_thread_than_the_loops(
 
     async def deploy() -> None:
         asyncio.get_running_loop().call_soon(turned.set)
-        definitions = deploying.Deploying(
+        definitions = deploying.DefinitionService(
             cast("Any", SimpleNamespace(check_room=lambda _group: None))
         )
         with pytest.raises(DefinitionRefused, match="holds no workflow"):

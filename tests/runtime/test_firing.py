@@ -17,7 +17,7 @@ from raftoral.machines import commands, execution, outbox, schedules
 from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.schedules import Spec, run_id_of
 from raftoral.runtime.schedules.calendars import Calendar
-from raftoral.runtime.schedules.firing import Firing
+from raftoral.runtime.schedules.firing import ScheduleRunner
 from raftoral.values import instant_of, millis_since_epoch
 from tests.virtual import run
 
@@ -41,7 +41,7 @@ class World:
         self.state = MemoryKeyValue()
         self.machine = execution.Execution()
         self.index = 0
-        self.leader: Firing | None = None
+        self.leader: ScheduleRunner | None = None
         self.proposed = 0
         self.is_full = False
         self.commit(commands.OwnSlots(b"\xff" * (SLOTS // 8)))
@@ -50,7 +50,7 @@ class World:
     def lead(self) -> None:
         """Let a node lead the group, in place of the one that did."""
         self.stand_still()
-        self.leader = Firing(cast("Routing", _Routing(self)), lambda _group: self.now)
+        self.leader = ScheduleRunner(cast("Routing", _Routing(self)), lambda _group: self.now)
         self.leader.leads(GROUP, leads=True)
 
     def stand_still(self) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, workflow
 from raftoral.errors import DiskFull, StorageFailed
-from raftoral.storage.disk_space import GIB, Level, Room
+from raftoral.storage.disk_space import GIB, DiskSpace, Level
 from tests.bench.processes import free_port
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ROOM = {
-    level: Room(free, 100 * GIB)
+    level: DiskSpace(free, 100 * GIB)
     for level, free in zip(Level, (GIB * 50, GIB * 5, GIB // 2, 0), strict=True)
 }
 """What a disk of 100 GiB has left at each level."""

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftoral.ids import Millis
-from raftoral.runtime.monitoring.health import Seen, Told, survives, warnings_of
+from raftoral.runtime.monitoring.health import LoggedWarnings, Seen, survives, warnings_of
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from raftoral.storage.disk_space import GIB
 
@@ -131,7 +131,7 @@ def test_a_log_has_each_warning_once_when_it_begins_and_once_when_it_is_over() -
     def disk(text: str) -> WarningView:
         return WarningView("disk_filling", "warning", text, node=1)
 
-    told = Told()
+    told = LoggedWarnings()
     silent = WarningView("node_silent", "warning", "node 2 does not answer", node=2)
     assert told.look([disk("9 GB left"), silent]) == ([], [])
     assert told.look([disk("8 GB left")]) == ([disk("8 GB left")], [])

@@ -11,7 +11,7 @@ import pytest
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management, runs
 from raftoral.raft.messages import ConfOp
-from raftoral.runtime.base.tasks import Steps
+from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.cluster.members import GIVEN_UP_S, LEADS_FIRST_S
 from raftoral.runtime.monitoring.state import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore
@@ -162,7 +162,7 @@ def test_a_leader_leaves_also_where_two_of_five_clocks_are_wrong() -> None:
 
 def test_a_member_is_marked_as_down_before_it_leaves_a_group(monkeypatch) -> None:
     """Otherwise a start in flight gives it a run, and that run's attempt is lost."""
-    was_up, change = [], Steps.change
+    was_up, change = [], BackgroundTasks.change
 
     def watched(steps, group, conf_change):
         ((op, node),) = conf_change.changes
@@ -170,7 +170,7 @@ def test_a_member_is_marked_as_down_before_it_leaves_a_group(monkeypatch) -> Non
             was_up.append(node in runs.members_up(steps._host.groups[group].state))
         change(steps, group, conf_change)
 
-    monkeypatch.setattr(Steps, "change", watched)
+    monkeypatch.setattr(BackgroundTasks, "change", watched)
     cluster = Topology(1)
     cluster.grow(3)
     cluster.run(3)

@@ -1,11 +1,11 @@
 """The order of the phases of a round."""
 
-from raftoral.runtime.execution.phases import Together
+from raftoral.runtime.execution.phases import PhaseBatch
 
 
 def test_each_phase_is_done_for_all_before_the_next_and_once():
     """Outside a block, work is done at once."""
-    together, done = Together(), []
+    together, done = PhaseBatch(), []
 
     def looking(name):
         def look():

@@ -21,7 +21,7 @@ class _Tombstones:
 
     def __init__(self):
         self.keys, self.values, self.stepped = [], {}, 0
-        self.fronts = range_cache.Fronts()
+        self.fronts = range_cache.RangeCache()
 
     def write(self, key, value):
         if key not in self.values:

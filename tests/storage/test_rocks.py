@@ -458,7 +458,7 @@ def test_no_other_user_reads_an_existing_folder(tmp_path: Path) -> None:
 
 def test_too_many_open_files_do_not_stop_the_making_of_room(tmp_path: Path) -> None:
     """A log without room is only slower, and the next look may succeed."""
-    room = wal.Room(tmp_path)
+    room = wal.Preallocator(tmp_path)
     (tmp_path / "000001.log").touch()
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     lowest = os.open(os.devnull, os.O_RDONLY)

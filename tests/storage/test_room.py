@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.errors import StorageFailed
-from raftoral.storage.disk_space import GIB, MIB, Level, Room, group_level, in_words, room_of
+from raftoral.storage.disk_space import GIB, MIB, DiskSpace, Level, group_level, in_words, room_of
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,9 +29,13 @@ def test_small_disks_keep_a_share_free_and_large_ones_so_many_bytes(
     size: int, filling: int, full: int, last: int
 ) -> None:
     """At each limit the disk is still at the better level, and one byte below it at the worse one."""
-    at = [Room(free, size).level for free in (size, filling, full, last, 0)]
+    at = [DiskSpace(free, size).level for free in (size, filling, full, last, 0)]
     assert at == [A, A, FILLING, FULL, LAST]
-    assert [Room(free - 1, size).level for free in (filling, full, last)] == [FILLING, FULL, LAST]
+    assert [DiskSpace(free - 1, size).level for free in (filling, full, last)] == [
+        FILLING,
+        FULL,
+        LAST,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -60,7 +64,7 @@ def test_the_room_of_a_folder_is_that_of_its_disk(tmp_path: Path) -> None:
     """A node without a disk has room always; a folder that is gone is a failure, not a full disk."""
     room = room_of(str(tmp_path))
     assert 0 < room.free <= room.size
-    assert Room().level is A
+    assert DiskSpace().level is A
     assert (in_words(812_345_678), in_words(1_540_000_000)) == ("812 MB", "1.5 GB")
     with pytest.raises(StorageFailed, match="cannot see how much room"):
         room_of(str(tmp_path / "gone"))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 from raftoral.lang import ast
 from raftoral.lang.check import branches, children, control, loops, steps, waits
 from raftoral.lang.check.expressions import STEADY, Expressions
-from raftoral.lang.check.giving import Giving
+from raftoral.lang.check.giving import GiveTarget
 from raftoral.lang.diagnostics import Diagnostics, Enough, Label, did_you_mean, inserting, replacing
 from raftoral.lang.scope import ROLES, Scope, Variable
 from raftoral.lang.source import Span
@@ -90,7 +90,7 @@ class Body(Expressions):
         self.saga = False
         self.inside = False
         """Says whether a branch is around, which no jump leaves."""
-        self.giving: Giving | None = None
+        self.giving: GiveTarget | None = None
         self.branches = 0
         # The names of steps in the scope that is open, and how many loops of a name it has.
         self.steps: dict[str, Ident] = {}
@@ -170,7 +170,7 @@ class Body(Expressions):
         return found
 
     @contextmanager
-    def beside(self) -> Iterator[Giving]:
+    def beside(self) -> Iterator[GiveTarget]:
         """Check what runs beside others: with scopes of its own, left by `give` alone."""
         kept = (
             self.steps, self.turns, self.loops, self.final, self.saga, self.inside, self.giving,
@@ -179,7 +179,7 @@ class Body(Expressions):
         self.branches += 1
         self.scoped += 1
         self.steps, self.turns, self.loops, self.final = {}, {}, 0, False
-        self.inside, self.giving, self.scope.branch = True, Giving(), self.branches
+        self.inside, self.giving, self.scope.branch = True, GiveTarget(), self.branches
         giving = self.giving
         try:
             yield giving
@@ -190,7 +190,7 @@ class Body(Expressions):
                 self.giving, self.scope.branch,
             ) = kept  # fmt: skip
 
-    def given(self, giving: Giving, *, always: bool) -> Type:
+    def given(self, giving: GiveTarget, *, always: bool) -> Type:
         """Return the type of what a block gives; none where it may end without a `give`."""
         kind: Type = NEVER if always else NOTHING
         for one, span in giving.kinds:

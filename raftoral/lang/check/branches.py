@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.lang import ast
 from raftoral.lang.check import waits
-from raftoral.lang.check.giving import Giving
+from raftoral.lang.check.giving import GiveTarget
 from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Label
 from raftoral.lang.types import (
@@ -53,7 +53,7 @@ def told_of(node: ast.Fan | ast.Parallel, kind: Type) -> Type:
     return kind if node.least is None and node.tolerate is None else optional(kind)
 
 
-def nowhere(b: Body, node: ast.Fan | ast.Parallel, giving: Iterable[Giving], word: str) -> None:
+def nowhere(b: Body, node: ast.Fan | ast.Parallel, giving: Iterable[GiveTarget], word: str) -> None:
     """Report what branches give, or how they ended, if there is no name for it."""
     if node.outcomes is not None:
         b.error("RWF0321", "how the branches end goes nowhere", node.outcomes, f"add `{word} name`")
@@ -71,14 +71,14 @@ def _distinct(b: Body, names: list[Ident], what: str) -> None:
         seen.setdefault(name.text, name)
 
 
-def _branch(b: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, Giving]:
+def _branch(b: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, GiveTarget]:
     with b.beside() as giving:
         b.saga = b.saga or races  # what a loser has done can be taken back
         body, leaves = b.block(node.block)
     return ["branch", node.name.text, body], b.given(giving, always=leaves), giving
 
 
-def _goes_nowhere(b: Body, giving: Giving, word: str = "as") -> None:
+def _goes_nowhere(b: Body, giving: GiveTarget, word: str = "as") -> None:
     for kind, span in giving.kinds:
         if kind != NOTHING:
             b.error("RWF0321", "what is given here goes nowhere", span, f"add `{word} name`")
@@ -93,7 +93,7 @@ def parallel(b: Body, node: ast.Parallel) -> Node:
         b.error("RWF0001", "`parallel` has no branch", node.span, "write `branch name { ... }`")
     arms: Node = []
     fields: dict[str, Field] = {}
-    given: list[Giving] = []
+    given: list[GiveTarget] = []
     for branch in node.branches:
         ir, kind, giving = _branch(b, branch, races=False)
         arms.append(ir)
@@ -125,7 +125,7 @@ def race(b: Body, node: ast.Race) -> Checked:
     for timer in timers[1:]:
         b.error("RWF0310", "a race has one `after`", timer.span, "the shorter one always wins")
     outer = b.giving
-    own = Giving() if node.name is not None else None
+    own = GiveTarget() if node.name is not None else None
     if own is not None:
         b.giving = own
     before, after = b.steps, dict(b.steps)
@@ -151,7 +151,7 @@ def _arm(
     arm: ast.Branch | ast.OnArm | ast.AfterArm,
     before: dict[str, Ident],
     after: dict[str, Ident],
-    own: Giving | None,
+    own: GiveTarget | None,
 ) -> tuple[Node, bool]:
     match arm:
         case ast.Branch():

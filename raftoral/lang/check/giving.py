@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class Giving:
+class GiveTarget:
     """Where a `give` leads: the types that were given so far, and where."""
 
     kinds: list[tuple[Type, Span]] = field(default_factory=list)

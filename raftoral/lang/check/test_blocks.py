@@ -65,7 +65,7 @@ class Counted:
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class TestEvent:
     """What happens ``when``: ``what`` is signal, update, callback, crash or cancel.
 
     ``given`` maps the fields of a signal or update, or holds the one value that completes a
@@ -112,7 +112,7 @@ class Trial:
     given: tuple[tuple[str, Node], ...]
     mocks: tuple[Mocked, ...]
     takes: tuple[tuple[str, Node, Wanted], ...]
-    happenings: tuple[Happening, ...]
+    happenings: tuple[TestEvent, ...]
     expectations: tuple[Expectation, ...]
     cells: tuple[str, ...]
     slots: int
@@ -168,7 +168,7 @@ class _Test(Expressions):
         self.given: tuple[tuple[str, Node], ...] = ()
         self.mocks: list[Mocked] = []
         self.takes: list[tuple[str, Node, Wanted]] = []
-        self.happenings: list[Happening] = []
+        self.happenings: list[TestEvent] = []
         self.expectations: list[Expectation] = []
         self.outcome = _Outcome(self)
 
@@ -301,26 +301,26 @@ class _Test(Expressions):
 
     def happening(
         self, when: Node, event: ast.SendSignal | ast.CompleteCallback | ast.Happen
-    ) -> Happening:
+    ) -> TestEvent:
         match event:
             case ast.Happen(_, what):
-                return Happening(when, what)
+                return TestEvent(when, what)
             case ast.SendSignal(span, update, path, args):
                 word = "update" if update else "signal"
                 receiver, child, name = self.receiver(path)
                 if receiver is None:
-                    return Happening(when, word, name.text)
+                    return TestEvent(when, word, name.text)
                 shape = receiver.shapes.get(f"{word} {name.text}")
                 if shape is None:
                     self.no_mailbox(word, name, receiver)
-                    return Happening(when, word, name.text)
+                    return TestEvent(when, word, name.text)
                 given = self.pairs(args, shape.fields, f"{word} {name.text}", span)
-                return Happening(when, word, name.text, given, child=child)
+                return TestEvent(when, word, name.text, given, child=child)
             case ast.CompleteCallback(_, path, answer):
                 receiver, child, name = self.receiver(path)
                 kind = UNKNOWN if receiver is None else self.callback(name, receiver)
                 fails, value = self.answer(answer, kind)
-                return Happening(when, "callback", name.text, (("", value),), fails, child)
+                return TestEvent(when, "callback", name.text, (("", value),), fails, child)
 
     def receiver(self, path: ast.Ident) -> tuple[Workflow | None, str, ast.Ident]:
         """Return the workflow that ``child.name`` is sent to (None after a report), and both parts."""

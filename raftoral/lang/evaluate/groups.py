@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.evaluate.errors import Errors
     from raftoral.lang.evaluate.frames import Flow, Frame, Meter, Pure, Steps
-    from raftoral.lang.evaluate.notes import Noting
+    from raftoral.lang.evaluate.notes import Instrumentation
     from raftoral.lang.evaluate.program import Compiler
     from raftoral.lang.ir import Node
     from raftoral.replay.effects import Effect, Outcome, Outcomes, Won
@@ -225,7 +225,9 @@ def _listed(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
 
 
 # ------------------------------------------------------------------ race
-def _way(c: Compiler, way: Node, noting: Noting, number: int) -> tuple[str, Any, Any, Flow | None]:
+def _way(
+    c: Compiler, way: Node, noting: Instrumentation, number: int
+) -> tuple[str, Any, Any, Flow | None]:
     """Return the name of an arm, what competes, what takes its value, and what runs if it wins."""
     match way:
         case ["branch", name, block]:

@@ -39,7 +39,7 @@ class Notes:
         return body
 
 
-class Noting:
+class Instrumentation:
     """Makes closures of one statement note what they do; without ``notes`` they stay as they are."""
 
     __slots__ = ("_notes", "_number")

@@ -10,7 +10,7 @@ from raftoral.lang.evaluate import effects, flows, groups, pure
 from raftoral.lang.evaluate.errors import Errors
 from raftoral.lang.evaluate.expressions import Around, Function, expression, nothing
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FLOW, PURE, Flow, Frame, Pure
-from raftoral.lang.evaluate.notes import Noting
+from raftoral.lang.evaluate.notes import Instrumentation
 from raftoral.lang.ir import query_slots
 from raftoral.lang.verify import decode
 
@@ -53,7 +53,7 @@ class Compiler:
     def __init__(self, unit: Unit, notes: Notes | None = None) -> None:
         self.unit = unit
         self.notes = notes
-        self.noting = Noting(None, 0)
+        self.noting = Instrumentation(None, 0)
         """What the statement that is compiled notes."""
         self.decoder = Decoder(dict(unit.records), dict(unit.enums), strict=False)
         self.results = {(name, version): result for name, version, _, result in unit.children}
@@ -101,7 +101,7 @@ class Compiler:
         for statement in block:
             number = self.number
             self.number += 1
-            self.noting = noting = Noting(self.notes, number)
+            self.noting = noting = Instrumentation(self.notes, number)
             kind, run, accept = self.statement(statement, count=count)
             steps.append((kind, number, *noting.reached(run, accept)))
         if any(kind != PURE for kind, *_ in steps):

@@ -104,7 +104,7 @@ def _edit(start: int, end: int, new: str) -> tuple[Edit, ...]:
     return (Edit(Span(start, end), new),)
 
 
-class Mistake:
+class UnexpectedToken:
     """The token at ``at`` cannot follow ``tokens``."""
 
     def __init__(self, scanner: Scanner, text: str, tokens: list[Token], at: int) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, inner_edit
 from raftoral.lang.recovery.forms import form_at
-from raftoral.lang.recovery.guesses import GAP, Guess, Mistake
+from raftoral.lang.recovery.guesses import GAP, Guess, UnexpectedToken
 from raftoral.lang.recovery.habits import line_at, masked
 from raftoral.lang.recovery.scanner import CLOSE, Scanner, before
 from raftoral.lang.source import Source, Span
@@ -64,7 +64,9 @@ class Explanation:
         self._lessons: list[_Lesson] = []
         for _ in range(MISTAKES_MAX):
             at = self._scanner.read(self._text, self._tokens)
-            if at is None or not self._mend(Mistake(self._scanner, self._text, self._tokens, at)):
+            if at is None or not self._mend(
+                UnexpectedToken(self._scanner, self._text, self._tokens, at)
+            ):
                 break
         self.text = self._text.replace(CLOSE, "}")
         same: dict[object, list[_Lesson]] = {}
@@ -78,7 +80,7 @@ class Explanation:
         return {each.line: each.guesses for each in self._lessons}
 
     # -------------------------------------------------------------- choosing
-    def _mend(self, mistake: Mistake) -> bool:
+    def _mend(self, mistake: UnexpectedToken) -> bool:
         """Note the best guess and change the text; return whether reading can go on."""
         self._scanner.work += len(self._text) // 20
         guess = self._best(mistake)
@@ -90,7 +92,7 @@ class Explanation:
         del self._tokens[before(self._tokens, edits[0].span.start) + 1 :]
         return self._scanner.work < WORK_MAX
 
-    def _cut(self, mistake: Mistake) -> tuple[Edit, ...]:
+    def _cut(self, mistake: UnexpectedToken) -> tuple[Edit, ...]:
         """Return the least to leave out: whole brackets, behind which nothing is wrong or a new statement begins."""
         size, cuts = len(self._text), [*mistake.cuts()]
         for each in cuts:
@@ -110,7 +112,7 @@ class Explanation:
         at = self._scanner.read(text, [self._tokens[before(self._tokens, edits[0].span.start)]])
         return -1 if at is None else len(text) - at
 
-    def _best(self, mistake: Mistake) -> Guess:
+    def _best(self, mistake: UnexpectedToken) -> Guess:
         """A habit has to get past the mistake, and any other guess past its line."""
         size, habits = len(self._text), [*mistake.habits()]
         known = [

@@ -17,7 +17,7 @@ from raftoral.kv import Overlay
 from raftoral.machines import commands, keyspace, outbox, runs, schedules, search, starting
 from raftoral.machines.appends import finish
 from raftoral.machines.children import parent_of
-from raftoral.machines.context import Refused, Step
+from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.generations import FORK_BYTES_MAX
 from raftoral.machines.legacy import retrying, state
 from raftoral.replay import history, legacy
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
 
-Handlers: TypeAlias = "Mapping[type[Command], Callable[[Step, Any], object]]"
+Handlers: TypeAlias = "Mapping[type[Command], Callable[[CommandContext, Any], object]]"
 
 EVENTS_MAX: Final = 20_000
 BYTES_MAX: Final = 8 * 1024 * 1024
@@ -43,13 +43,13 @@ _ARRIVALS: Final = (
 )
 
 
-def apply(step: Step, data: bytes, handlers: Handlers) -> None:
+def apply(step: CommandContext, data: bytes, handlers: Handlers) -> None:
     """Apply one entry. It has no result: whoever proposed it was stopped for the migration."""
     step.txn.put(keyspace.AGE, state.age_at(step.now))
-    _apply(Step(step.txn, step.index, step.now), data, handlers, depth=0)
+    _apply(CommandContext(step.txn, step.index, step.now), data, handlers, depth=0)
 
 
-def _apply(step: Step, data: bytes, handlers: Handlers, depth: int) -> None:
+def _apply(step: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
         draft = Overlay(step.txn)
         playing = replace(step, txn=draft)
@@ -65,7 +65,7 @@ def _apply(step: Step, data: bytes, handlers: Handlers, depth: int) -> None:
         draft.pour(step.txn)
 
 
-def _play(step: Step, command: Command, handlers: Handlers, depth: int) -> None:
+def _play(step: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
     match command:
         case commands.Many(many) if depth == 0:
             for each in many:
@@ -95,7 +95,7 @@ def _play(step: Step, command: Command, handlers: Handlers, depth: int) -> None:
             pass
 
 
-def _settle(step: Step, command: commands.Settle, handlers: Handlers) -> None:
+def _settle(step: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
     """The owner has fenced the settlement by the digest of the old bytes."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
@@ -126,7 +126,7 @@ def _terminated() -> history.RunEnded:
     return history.RunEnded(runs.TERMINATED, [history.HISTORY_TOO_LONG, message, {}])
 
 
-def _start(step: Step, command: commands.StartRun, handlers: Handlers) -> None:
+def _start(step: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
     """A child that had ended was joined by a new parent of the same id, not replaced."""
     known, parent = runs.find(step.txn, command.run_id), parent_of(command.parent)
     if (
@@ -143,7 +143,7 @@ def _start(step: Step, command: commands.StartRun, handlers: Handlers) -> None:
         starting.join(step, known, command, parent)
 
 
-def _outbox_done(step: Step, number: int) -> None:
+def _outbox_done(step: CommandContext, number: int) -> None:
     """A child was closed even if its parent had asked for it again."""
     message = outbox.find(step.txn, number)
     if isinstance(message, outbox.Begin) and message.then:
@@ -153,7 +153,7 @@ def _outbox_done(step: Step, number: int) -> None:
         outbox.done(step, commands.OutboxDone([number]))
 
 
-def _fire(step: Step, command: commands.Fired) -> None:
+def _fire(step: CommandContext, command: commands.Fired) -> None:
     """A late firing was treated like a punctual one, unless it was beyond ``catch_up``."""
     known = schedules.find(step.txn, command.schedule)
     if known is not None and command.at <= step.now:
@@ -163,7 +163,7 @@ def _fire(step: Step, command: commands.Fired) -> None:
     schedules.fired(step, command)
 
 
-def _forget(step: Step, before: int, keep: int, limit: int) -> None:
+def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
     """Remove up to ``limit`` runs that ended before a time or are not among the ``keep`` newest."""
     txn = step.txn
     outbox.let_go(step)
@@ -187,7 +187,7 @@ def _forget(step: Step, before: int, keep: int, limit: int) -> None:
         txn.delete(keyspace.MIGRATED + run_id.encode())
 
 
-def _normalize(step: Step, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
+def _normalize(step: CommandContext, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
     """Remove from the draft what a8fbda7 did not keep, and store its runs in their converted form."""
     for key, value in [*draft.writes.items()]:
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
@@ -198,7 +198,9 @@ def _normalize(step: Step, draft: Overlay, before: Reader, *, is_arrival: bool) 
             draft.delete(key)
 
 
-def _store_again(step: Step, run_id: RunId, old: runs.Run | None, *, is_arrival: bool) -> None:
+def _store_again(
+    step: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
+) -> None:
     txn = step.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"

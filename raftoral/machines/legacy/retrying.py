@@ -15,12 +15,12 @@ from raftoral.replay.history import ActivityEnded, CallbackEnded, CancelRequeste
 
 if TYPE_CHECKING:
     from raftoral.machines.commands import RetryRun
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.replay.history import Event
     from raftoral.values import Value
 
 
-def retry(step: Step, command: RetryRun) -> None:
+def retry(step: CommandContext, command: RetryRun) -> None:
     """Start the next generation of a run that failed, was cancelled or was terminated."""
     run = found(step, command.run_id)
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:

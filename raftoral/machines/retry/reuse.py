@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
-    from raftoral.machines.context import Step
+    from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
     from raftoral.replay.history import Event
 
 
-class Known(NamedTuple):
+class ReusableStep(NamedTuple):
     """What is known of one step.
 
     ``keys`` is the generation in its idempotency key if it is asked for the same ``call`` as before,
@@ -50,9 +50,9 @@ EVERY_OTHER = ""
 """The path of the entry for all steps without a record, if those steps get new keys."""
 
 
-def _find(reader: Reader, run_id: RunId, path: str) -> Known | None:
+def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
     data = reader.get(keyspace.again_key(run_id, path))
-    return None if data is None else Known(*unpack_record(data))
+    return None if data is None else ReusableStep(*unpack_record(data))
 
 
 def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
@@ -93,7 +93,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
         return []
     prefix = keyspace.again_key(run.id, "")
     found = (
-        data if b"\0" in key[len(prefix) :] else Known(*unpack_record(data)).answer
+        data if b"\0" in key[len(prefix) :] else ReusableStep(*unpack_record(data)).answer
         for key, data in reader.scan(prefix)
     )
     return [data for data in found if data]
@@ -104,7 +104,11 @@ def _parts_prefix(run: Run, path: str) -> bytes:
 
 
 def keep_parts(
-    step: Step, run: Run, old: Iterable[Event], kept: Iterable[Event], undone: Collection[str]
+    step: CommandContext,
+    run: Run,
+    old: Iterable[Event],
+    kept: Iterable[Event],
+    undone: Collection[str],
 ) -> None:
     """Keep the parts of the steps that a retry does again, but not what led to a failure."""
     for path in undone:
@@ -131,7 +135,7 @@ def new_keys(reader: Reader, run: Run) -> bool:
 
 
 def remember(
-    step: Step,
+    step: CommandContext,
     run: Run,
     dropped: Iterable[Event],
     undone: Collection[str],
@@ -146,7 +150,7 @@ def remember(
     """
     following = run.generation + 1
     for path in undone:
-        _put(step, run, f"{UNDO}{path}", Known(b"", 0, following))
+        _put(step, run, f"{UNDO}{path}", ReusableStep(b"", 0, following))
     for event in dropped:
         match event:
             case ActivityEnded(path) if path.startswith(UNDO):
@@ -154,19 +158,19 @@ def remember(
             case ActivityEnded(path, call, ok):
                 holds = ok or path in handled
                 if path in undone or (renewed and not holds):
-                    known = Known(b"", 0, following)
+                    known = ReusableStep(b"", 0, following)
                 else:
                     keys = keys_of(step.txn, run, path, call)
                     answer = encode(event, floats=True) if holds else b""
-                    known = Known(call, keys, following, answer)
+                    known = ReusableStep(call, keys, following, answer)
             case ValueRecorded(path, kind):
-                known = Known(kind.encode(), 0, 0, encode(event, floats=True))
+                known = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
                 continue
         _put(step, run, path, known)
 
 
-def renew_keys(step: Step, run: Run, kept: Iterable[Event]) -> None:
+def renew_keys(step: CommandContext, run: Run, kept: Iterable[Event]) -> None:
     """Give new keys to all steps that are attempted from now on.
 
     But what may have worked has to be asked for with its old one.
@@ -174,9 +178,9 @@ def renew_keys(step: Step, run: Run, kept: Iterable[Event]) -> None:
     for event in kept:
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
             keys = keys_of(step.txn, run, event.path, event.call)
-            _put(step, run, event.path, Known(event.call, keys, run.generation + 1))
-    _put(step, run, EVERY_OTHER, Known(b"", 0, run.generation + 1))
+            _put(step, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
+    _put(step, run, EVERY_OTHER, ReusableStep(b"", 0, run.generation + 1))
 
 
-def _put(step: Step, run: Run, path: str, known: Known) -> None:
+def _put(step: CommandContext, run: Run, path: str, known: ReusableStep) -> None:
     step.txn.put(keyspace.again_key(run.id, path), pack_record(known))

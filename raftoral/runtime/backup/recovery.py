@@ -18,7 +18,7 @@ from raftoral.groups.group import stamped
 from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, Term
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import listing, management
-from raftoral.machines.context import Step
+from raftoral.machines.context import CommandContext
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
 from raftoral.machines.rebootstrap import GAP, ask_again
@@ -136,7 +136,7 @@ class Recovery:
         for group, state in self._states.items():
             place = self._places[group]
             if group != MANAGEMENT:
-                ask_again(Step(state, place.index, Execution().clock(state)))
+                ask_again(CommandContext(state, place.index, Execution().clock(state)))
             yield place, chunked(state.scan(b""), 0)
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.manager")
 
 
-class Steps:
+class BackgroundTasks:
     """The steps of one node, by group and name."""
 
     def __init__(self, host: Host) -> None:

@@ -28,7 +28,7 @@ TELL_EVERY_TICKS: Final = 8
 """Two seconds."""
 
 
-class Resets:
+class RollbackDetector:
     """What this node asks its peers about itself, and what it tells them about them."""
 
     def __init__(self, routing: Routing, host: Host) -> None:

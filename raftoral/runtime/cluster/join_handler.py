@@ -27,7 +27,7 @@ ALIVE_S: Final = 1.0
 """How long a node may take to show that it still runs, before another takes its place."""
 
 
-class Admission:
+class JoinHandler:
     """Answers who wants to join; as unavailable until `open`."""
 
     def __init__(self, transport: Transport) -> None:

@@ -27,7 +27,7 @@ from raftoral.machines.commands import (
     SetZone,
     TakeOver,
 )
-from raftoral.runtime.base.tasks import Steps
+from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.members import Members, moved_away
 from raftoral.values import millis_of
@@ -91,7 +91,7 @@ class Manager:
         self._config = config
         self._host = host
         self._wiring = wiring
-        self._steps = Steps(host)
+        self._steps = BackgroundTasks(host)
         self._members = Members(node, config, host, self._steps)
         self._liveness = Liveness(node, config, host)
         self._leaving_since: dict[NodeId, float] = {}

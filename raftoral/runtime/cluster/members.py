@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.raft.messages import ConfState
     from raftoral.raft.node import Status
-    from raftoral.runtime.base.tasks import Steps
+    from raftoral.runtime.base.tasks import BackgroundTasks
     from raftoral.runtime.config import NodeConfig
 
 log = logging.getLogger("raftoral.manager")
@@ -70,7 +70,9 @@ FAREWELL_S: Final = 5.0
 class Members:
     """The membership of the groups that one node leads."""
 
-    def __init__(self, node: NodeId, config: NodeConfig, host: Host, steps: Steps) -> None:
+    def __init__(
+        self, node: NodeId, config: NodeConfig, host: Host, steps: BackgroundTasks
+    ) -> None:
         self._node = node
         self._config = config
         self._host = host

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import DiskFull, RaftoralError, StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.storage.disk_space import Level, Room, group_level, in_words
+from raftoral.storage.disk_space import DiskSpace, Level, group_level, in_words
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
@@ -39,13 +39,13 @@ class Condition(NamedTuple):
     ``stops`` says that it was told to stop, so that its silence is no failure.
     """
 
-    room: Room = Room()
+    room: DiskSpace = DiskSpace()
     certificate_until: int = 0
     authority_until: int = 0
     stops: bool = False
 
 
-class Conditions:
+class NodeReports:
     """The condition of each node, as far as this one knows; all methods belong to the node's loop."""
 
     def __init__(self, routing: Routing, host: Host, look: Callable[[], Condition]) -> None:
@@ -149,7 +149,7 @@ class Conditions:
         match told:
             case [int(free), int(size), int(certificate), int(authority), *more]:
                 stops = more[:1] == [True]  # An older release does not say it.
-                self.known[node] = Condition(Room(free, size), certificate, authority, stops)
+                self.known[node] = Condition(DiskSpace(free, size), certificate, authority, stops)
                 self._judge()
             case _:
                 raise UsageError("the condition of a node is numbers")
@@ -175,7 +175,7 @@ class Conditions:
         voters = self._voters(group)
         return group_level(len(voters), [self._room(n).level for n in voters if n in there])
 
-    def _room(self, node: NodeId) -> Room:
+    def _room(self, node: NodeId) -> DiskSpace:
         return self.known.get(node, Condition()).room
 
     async def _make_way(self, own: Condition) -> None:

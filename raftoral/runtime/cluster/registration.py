@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.machines.command_codec import Command
     from raftoral.registry.definition import Definition
     from raftoral.runtime.config import NodeConfig
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.storage.base import Identity
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> N
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def deploy_all(definitions: Iterable[Definition], deploying: Deploying) -> list[str]:
+async def deploy_all(definitions: Iterable[Definition], deploying: DefinitionService) -> list[str]:
     """Deploy the application's Python workflows; return what is refused, whose runs are not owned."""
     refused = []
     for definition in definitions:

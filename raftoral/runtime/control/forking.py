@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Forking:
+class ForkService:
     """The retries and forks of one node."""
 
     lookup: Lookup

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftoral.registry.loader import Loader
     from raftoral.replay.history import RunStarted
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.runtime.execution.watchdog import Watchdog
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
@@ -40,7 +40,7 @@ class Queries:
         self,
         routing: Routing,
         lookup: Lookup,
-        definitions: Deploying,
+        definitions: DefinitionService,
         loader: Loader,
         watchdog: Watchdog,
     ) -> None:

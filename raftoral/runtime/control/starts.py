@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.config import NodeConfig
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.values import Value
 
 
@@ -37,7 +37,7 @@ class Starts:
 
     routing: Routing
     loader: Loader
-    definitions: Deploying
+    definitions: DefinitionService
     config: NodeConfig
 
     async def command(

@@ -22,7 +22,7 @@ from raftoral.machines import counters, listing, runs
 from raftoral.machines.commands import RollBack
 from raftoral.registry import canary, catalog
 from raftoral.replay.describe import step_name
-from raftoral.runtime.base.tasks import Steps
+from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.canary_views import (
     ComparisonView,
     FailureCount,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftoral.ids import GroupId, NodeId
     from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
 
 log = logging.getLogger("raftoral.node")
 
@@ -107,11 +107,11 @@ class _Tally:
 class Canaries:
     """The canaries as one node sees them; all methods belong to the node's loop."""
 
-    def __init__(self, host: Host, routing: Routing, definitions: Deploying) -> None:
+    def __init__(self, host: Host, routing: Routing, definitions: DefinitionService) -> None:
         self._host = host
         self._routing = routing
         self._definitions = definitions
-        self._steps = Steps(host)
+        self._steps = BackgroundTasks(host)
         self._looked_at = -1
         self._limited: list[tuple[str, int]] = []
         routing.serve("version.tally", self._tally_here)

@@ -40,7 +40,7 @@ log = logging.getLogger("raftoral.node")
 DEPLOY_BYTES_MAX: Final = 4 * 2**20
 
 
-class Deploying:
+class DefinitionService:
     """The registry as one node sees it."""
 
     def __init__(

@@ -12,7 +12,7 @@ from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import Enact
 from raftoral.registry import catalog
-from raftoral.runtime.base.tasks import Steps
+from raftoral.runtime.base.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -32,7 +32,7 @@ class Drafts:
     def __init__(self, host: Host, versions: Versions) -> None:
         self._host = host
         self._versions = versions
-        self._steps = Steps(host)
+        self._steps = BackgroundTasks(host)
         self._looked_at = -1
         self._drafts: list[Definition] = []
         self._ticks = 0

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.registry.canary import Share
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.runtime.execution.executor import Executor
     from raftoral.runtime.visibility.listing import Listing
     from raftoral.runtime.visibility.lookup import Lookup
@@ -46,7 +46,7 @@ class Versions:
         listing: Listing,
         loader: Loader,
         lookup: Lookup,
-        definitions: Deploying,
+        definitions: DefinitionService,
         executors: Mapping[GroupId, Executor],
     ) -> None:
         self._routing = routing

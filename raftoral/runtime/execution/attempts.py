@@ -31,9 +31,9 @@ from raftoral.replay.packing import stored_result
 from raftoral.replay.text import visible
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.counters import Tally
-from raftoral.runtime.execution.phases import Together
-from raftoral.runtime.execution.thread_bridge import Crossing
+from raftoral.runtime.execution.counters import Counters
+from raftoral.runtime.execution.phases import PhaseBatch
+from raftoral.runtime.execution.thread_bridge import LoopQueue
 from raftoral.runtime.execution.threads import Threads, is_due_to_exit
 from raftoral.runtime.execution.workers import Job, Workers, request_of
 
@@ -176,15 +176,15 @@ class Attempts:
         """Called in the node's loop, where all methods belong."""
         self._registry = registry
         self.loop = asyncio.get_running_loop()
-        self._there = Crossing(application, self._begin_all)
-        self._back = Crossing(self.loop, self._end_all)
-        self._parts = Crossing(self.loop, self._settle_all)
-        self._left = Crossing(self.loop, _call_all)
+        self._there = LoopQueue(application, self._begin_all)
+        self._back = LoopQueue(self.loop, self._end_all)
+        self._parts = LoopQueue(self.loop, self._settle_all)
+        self._left = LoopQueue(self.loop, _call_all)
         self._threads = Threads(threads)
         self._workers = Workers(processes)
         self._interrupts = False
-        self.tally = Tally()
-        self.together = Together()
+        self.tally = Counters()
+        self.together = PhaseBatch()
 
     def clock(self) -> float:
         """Return the monotonic seconds that limits are counted in."""

@@ -40,7 +40,7 @@ class Times:
 
 
 @dataclass
-class Tally:
+class Counters:
     """Since the start of the process; of the runs that it owned."""
 
     attempts: defaultdict[str, Times] = field(default_factory=lambda: defaultdict(Times))

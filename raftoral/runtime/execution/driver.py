@@ -30,7 +30,7 @@ from raftoral.owner.core import (
     AttemptCut,
     AttemptEnded,
     AttemptHeld,
-    HeartbeatTold,
+    HeartbeatReported,
     Parked,
     PartDone,
     QueueAnswered,
@@ -71,7 +71,7 @@ _A_PART: Final = Settle(
 
 
 @dataclass(slots=True)
-class Live:
+class CachedRun:
     """A run that has not ended, on this node: its core, its definition, its attempts and permits by path.
 
     ``id`` is the very text that the executor keeps, so that alarms hold no copies.
@@ -135,7 +135,7 @@ class Driver:
         self._watchdog = watchdog
         self._alarms = alarms
         self._attempted = attempted
-        self.settlements: list[tuple[tuple[Live, Settle, int], Settle]] = []
+        self.settlements: list[tuple[tuple[CachedRun, Settle, int], Settle]] = []
         """Those that wait for `flush`, each with what is proposed for it, which differs for an encrypted run."""
         self._unaware: dict[RunId, None] = {}
         self.passed_on: set[RunId] = set()
@@ -149,7 +149,7 @@ class Driver:
         self.closed = False
         """Whether this node has left the group: answers that come now are for nobody."""
 
-    def act(self, live: Live) -> None:
+    def act(self, live: CachedRun) -> None:
         """Do what the owner of a run has to do next, if this node is the owner."""
         ready = self._ready(live)
         if ready is NOTHING:
@@ -187,7 +187,7 @@ class Driver:
                 live, self._next_owner(live), ready.hand_over, lacks=bool(live.core.missing)
             )
 
-    def _next_owner(self, live: Live) -> NodeId:
+    def _next_owner(self, live: CachedRun) -> NodeId:
         """Return who gets a run that cannot continue here; `NOBODY` for a member that has not refused it.
 
         Those that refused an earlier step may be able to do this one. A hand-over to this very node
@@ -207,7 +207,7 @@ class Driver:
 
         self._port.submit(HandOver(run.id, run.epoch, "", me).encode(), tell)
 
-    def _ready(self, live: Live) -> Ready:
+    def _ready(self, live: CachedRun) -> Ready:
         live.core.held = self.leaves
         live.core.hurried = self.leaves and self.has_deadline
         try:
@@ -222,12 +222,12 @@ class Driver:
             live.core.stuck = f"the handler of an update raised {name!s}: {message!s}"
         return live.core.ready()
 
-    def _soon(self, live: Live, path: str) -> None:
+    def _soon(self, live: CachedRun, path: str) -> None:
         if not self.closed:
             self._alarms.later(live.id, path, Millis(self._port.now() + RETRY_MS))
 
     # -------------------------------------------------------------- activities
-    def _enqueue(self, live: Live, wait: ComputeWait, since: Millis) -> None:
+    def _enqueue(self, live: CachedRun, wait: ComputeWait, since: Millis) -> None:
         """Have the next attempt of a step wait for its permit."""
         path = wait.path
         place = self._loader.place_of(wait.effect)
@@ -240,7 +240,7 @@ class Driver:
             live.core.step(QueueAnswered(path, held=False))
             self._soon(live, path)
 
-    def _permitted(self, live: Live, path: str, permit: Permit, held: bool) -> None:
+    def _permitted(self, live: CachedRun, path: str, permit: Permit, held: bool) -> None:
         """Go on with a step that has its permit, or has lost it."""
         if live.permits.get(path) is not permit:
             return  # Its call was given up, and has not ended yet.
@@ -256,7 +256,7 @@ class Driver:
         live.core.step(QueueAnswered(path, held))
         self._attempted([live.id])
 
-    def _with_rules(self, live: Live, settle: Settle) -> Settle:
+    def _with_rules(self, live: CachedRun, settle: Settle) -> Settle:
         """Return a settlement by which a run that continues as new gets the current rules, if all nodes know them."""
         replay = live.core.replay
         if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
@@ -264,7 +264,7 @@ class Driver:
         newer = replace(settle, rules=CURRENT.number)
         return settle if self._port.refusal(newer.encode()) else newer
 
-    def _begin(self, live: Live, wait: ComputeWait) -> None:
+    def _begin(self, live: CachedRun, wait: ComputeWait) -> None:
         path = wait.path
         if not self._port.connected() or not self._is_aware(live, wait):
             live.core.step(AttemptHeld(path, begun=False))
@@ -285,7 +285,7 @@ class Driver:
             live.core.replay.started if live.core.replay else None,
         )
 
-    def _is_aware(self, live: Live, wait: ComputeWait) -> bool:
+    def _is_aware(self, live: CachedRun, wait: ComputeWait) -> bool:
         """Return whether this node would know of a takeover that does not count as a lost attempt of a step.
 
         Hearing the leader is not enough: just after a partition the takeover is not applied here yet. In an idle
@@ -305,7 +305,7 @@ class Driver:
             for run_id in held:
                 self._alarms.later(run_id, "", Millis(self._port.now() + 1))
 
-    def end_what_rests(self, live: Live) -> None:
+    def end_what_rests(self, live: CachedRun) -> None:
         """End the attempts that only wait behind parts which are kept back, since this node leaves or stops."""
         kept_back: dict[str, list[str]] = {}
         for path, part, _ in live.core.kept_back():
@@ -315,7 +315,7 @@ class Driver:
             if attempt is not None and not attempt.effect.options.once:
                 attempt.end_if_it_rests(parts)
 
-    def note_heartbeats(self, live: Live) -> bool:
+    def note_heartbeats(self, live: CachedRun) -> bool:
         """Propose the new heartbeats of a run's attempts; return whether there were any."""
         new = False
         for path, attempt in live.attempts.items():
@@ -323,7 +323,7 @@ class Driver:
             if told != attempt.noted:
                 attempt.noted, new = told, True
                 try:
-                    live.core.step(HeartbeatTold(path, unpack(told)))
+                    live.core.step(HeartbeatReported(path, unpack(told)))
                 except Exception as error:
                     self.isolate(live, error)
         return new
@@ -351,7 +351,7 @@ class Driver:
                 self.isolate(live, error)
         self._attempted([each.token[0].id for each, outcome in ended if outcome or each.refusal])
 
-    def _attempt_ended(self, live: Live, attempt: Attempt, outcome: Outcome | None) -> None:
+    def _attempt_ended(self, live: CachedRun, attempt: Attempt, outcome: Outcome | None) -> None:
         path = attempt.token[1]
         if outcome is not None:
             live.core.step(self._checked(live, attempt, outcome))
@@ -364,7 +364,7 @@ class Driver:
             live.core.step(AttemptHeld(path, begun=True))
             self._soon(live, path)
 
-    def isolate(self, live: Live, error: Exception) -> None:
+    def isolate(self, live: CachedRun, error: Exception) -> None:
         """Stop one run here for an unexpected error, so that the others of its batch continue.
 
         It goes to another member, or parks with the error as its reason. A failure of the disk is
@@ -379,7 +379,7 @@ class Driver:
             live.core.leaving = False
             self._soon(live, "")
 
-    def _checked(self, live: Live, attempt: Attempt, outcome: Outcome) -> AttemptEnded:
+    def _checked(self, live: CachedRun, attempt: Attempt, outcome: Outcome) -> AttemptEnded:
         """Return how an attempt ended, its result as the definition declares it."""
         path = attempt.token[1]
         if not outcome.ok:
@@ -394,7 +394,9 @@ class Driver:
         return AttemptEnded(path, value, typed=True, packed=packed)
 
     # -------------------------------------------------------------- proposing
-    def _sealed(self, settlement: tuple[Live, Settle, int], sealed: Settle | RaftoralError) -> None:
+    def _sealed(
+        self, settlement: tuple[CachedRun, Settle, int], sealed: Settle | RaftoralError
+    ) -> None:
         """Propose a settlement together with the others that the codec finishes in this turn of the loop."""
         if isinstance(sealed, RaftoralError):
             self._answered([settlement], sealed)
@@ -408,7 +410,7 @@ class Driver:
         if not self.settlements:
             return
         settlements, self.settlements = self.settlements, []
-        batch: list[tuple[Live, Settle, int]] = []
+        batch: list[tuple[CachedRun, Settle, int]] = []
         commands: list[bytes] = []
         size = 0
         for each, proposed in settlements:
@@ -422,7 +424,7 @@ class Driver:
         if batch:
             self._propose(batch, commands)
 
-    def _propose(self, batch: list[tuple[Live, Settle, int]], commands: list[bytes]) -> None:
+    def _propose(self, batch: list[tuple[CachedRun, Settle, int]], commands: list[bytes]) -> None:
         command = commands[0] if len(commands) == 1 else Many(commands).encode()
         # No caller on another node waits for the result of an activity, only for what follows from it.
         quiet = True
@@ -433,7 +435,7 @@ class Driver:
         self._port.submit(command, partial(self._answered, batch), quiet)
 
     def _answered(
-        self, batch: list[tuple[Live, Settle, int]], answer: Result | RaftoralError
+        self, batch: list[tuple[CachedRun, Settle, int]], answer: Result | RaftoralError
     ) -> None:
         """Inform the runs whose settlements were not taken; the others see the committed events."""
         if isinstance(answer, RaftoralError):
@@ -450,13 +452,13 @@ class Driver:
                 live.core.step(SettlementRefused(settle, number, result[1], result[2]))
                 self._soon(live, "")
 
-    def _heard(self, live: Live, answer: Result | RaftoralError) -> None:
+    def _heard(self, live: CachedRun, answer: Result | RaftoralError) -> None:
         """Have a run looked at again if the group did not take what was said of it."""
         if isinstance(answer, RaftoralError):
             live.core.look_at_all()
             self._soon(live, "")
 
-    def _park(self, live: Live, why: str) -> None:
+    def _park(self, live: CachedRun, why: str) -> None:
         """Report to the group what is wrong with the code of a run, or that it goes on again."""
         core = live.core
         if why:
@@ -474,7 +476,13 @@ class Driver:
         self._port.submit(Park(core.run.id, core.run.epoch, reason).encode(), tell)
 
     def hand_over(
-        self, live: Live, to: NodeId, reason: str, *, lacks: bool = False, planned: bool = False
+        self,
+        live: CachedRun,
+        to: NodeId,
+        reason: str,
+        *,
+        lacks: bool = False,
+        planned: bool = False,
     ) -> None:
         """Propose that a run has another owner: ``to``, or any member that can go on with it."""
         core = live.core
@@ -494,7 +502,7 @@ class Driver:
             command = replace(command, planned=False)
         self._port.submit(command.encode(), tell)
 
-    def migrate(self, live: Live, definition: Definition, index: Index) -> Future[None]:
+    def migrate(self, live: CachedRun, definition: Definition, index: Index) -> Future[None]:
         """Propose that a run goes on with another version; done once it does, or failed."""
         core, done = live.core, Future[None]()
         core.leaving = True

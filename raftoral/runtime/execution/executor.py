@@ -50,8 +50,8 @@ from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
-from raftoral.runtime.execution.driver import Driver, Live
-from raftoral.runtime.execution.step_counts import Census, Spot, spots_of
+from raftoral.runtime.execution.driver import CachedRun, Driver
+from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, spots_of
 from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
@@ -102,18 +102,20 @@ ASLEEP_PER_TICK: Final = 1_000
 """How many of the others."""
 
 
-class Asleep(NamedTuple):
+class EvictedRun(NamedTuple):
     """A live run without a generator here."""
 
     owner: NodeId
     waiting_for: str
-    spots: tuple[Spot, ...]
+    spots: tuple[PendingStep, ...]
 
 
 @lru_cache(4096)
-def _asleep(owner: NodeId, waiting_for: str = "", spots: tuple[Spot, ...] = ()) -> Asleep:
+def _asleep(
+    owner: NodeId, waiting_for: str = "", spots: tuple[PendingStep, ...] = ()
+) -> EvictedRun:
     """Return the record of a run that sleeps: one for all that sleep alike."""
-    return Asleep(owner, waiting_for, spots)
+    return EvictedRun(owner, waiting_for, spots)
 
 
 def _is_way_out(event: bytes) -> bool:
@@ -139,9 +141,9 @@ class Executor:
         *,
         generators_max: int = GENERATORS_MAX,
     ) -> None:
-        self.live: OrderedDict[RunId, Live] = OrderedDict()
+        self.live: OrderedDict[RunId, CachedRun] = OrderedDict()
         """Runs with a generator here, or with the reason why there is none; the latest last."""
-        self.asleep: dict[RunId, Asleep] = {}
+        self.asleep: dict[RunId, EvictedRun] = {}
         """Runs that have no generator here now."""
         self._node = node
         self._port = port
@@ -168,7 +170,7 @@ class Executor:
         self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
         self._revisions: dict[str, tuple[Definition | None, Index]] = {}
         """The newest revision for each meaning that runs have."""
-        self._census: Census | None = None
+        self._census: StepCounts | None = None
         self._published = False
         self._is_up = False
         """Whether the last tick found this node up in the group, and nothing was applied since."""
@@ -201,7 +203,7 @@ class Executor:
 
         Attempts continue where the epoch of their run is unchanged, except those of the workflow ``amended``.
         """
-        kept: list[tuple[Live, Run, list[bytes]]] = []
+        kept: list[tuple[CachedRun, Run, list[bytes]]] = []
         for live in [*self.live.values()]:
             known = live.core.run
             if known.owner != self._node or (live.core.idle() and not live.cut):
@@ -223,7 +225,7 @@ class Executor:
         self._load()
         self._cut = {run_id: epoch for run_id, epoch in self._cut.items() if self.is_live(run_id)}
 
-    def _missed(self, live: Live) -> tuple[Run, list[bytes]] | None:
+    def _missed(self, live: CachedRun) -> tuple[Run, list[bytes]] | None:
         """Return a run as a snapshot has it, and the events that were skipped; None if it has to be rebuilt."""
         reader, known = self._port.reader, live.core.run
         run = runs.find(reader, live.id)
@@ -267,14 +269,14 @@ class Executor:
         found = Counter(map(attrgetter("owner"), self.asleep.values()))
         return found + Counter(each.core.run.owner for each in self.live.values())
 
-    def census(self) -> Census:
+    def census(self) -> StepCounts:
         """Return the count of this node's runs by step; the caller counts those that are stale."""
         if self._census is None:
-            self._census = Census()
+            self._census = StepCounts()
             self._census.stale.update(self.live, self.asleep)
         return self._census
 
-    def spots(self, run_id: RunId, *, wake: bool) -> tuple[Spot, ...]:
+    def spots(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
         """Return where a run stands, if that is known here; ``wake`` replays it for that, unless it is young."""
         if wake and run_id not in self._young:
             self.attempted(run_id)
@@ -335,22 +337,22 @@ class Executor:
         return "" if live is None else live.core.stuck
 
     # -------------------------------------------------------------- generators
-    def _awaken(self, run_id: RunId) -> Live:
+    def _awaken(self, run_id: RunId) -> CachedRun:
         """Build the generator of a run that is asleep, from its stored history."""
         run = runs.find(self._port.reader, run_id)
         assert run is not None, "an index names a run that is not there"
         del self.asleep[run_id]
         if run.encrypted:
             return self._awaken_encrypted(run)
-        live = self.live[run_id] = Live(
+        live = self.live[run_id] = CachedRun(
             run_id, RunOwner(self._node, run, self._around, refusal=self._refusal)
         )
         self._build(live)
         return live
 
-    def _awaken_encrypted(self, run: Run) -> Live:
+    def _awaken_encrypted(self, run: Run) -> CachedRun:
         core = RunOwner(self._node, run, self._around, events_max=EVENTS_MAX, refusal=self._refusal)
-        live = self.live[run.id] = Live(run.id, core)
+        live = self.live[run.id] = CachedRun(run.id, core)
         try:
             sealer = self._port.sealer()
         except CodecFailed as error:
@@ -364,7 +366,7 @@ class Executor:
         self._agenda.add(run_id)
         self._work_soon()
 
-    def _is_open(self, live: Live, vault: Vault) -> bool:
+    def _is_open(self, live: CachedRun, vault: Vault) -> bool:
         """Feed an encrypted run what is open; return whether that is all that its owner may read."""
         core, reader = live.core, self._port.reader
         if core.replay is None and not (core.stuck or core.slow) and vault.has(()):
@@ -382,7 +384,7 @@ class Executor:
                     sealed.append(payload)
         return vault.has(sealed)
 
-    def _feed_backlog(self, live: Live, vault: Vault) -> bool:
+    def _feed_backlog(self, live: CachedRun, vault: Vault) -> bool:
         """Give an encrypted run what has happened to it; False if not all of that is open yet."""
         core = live.core
         if not vault.has(
@@ -401,7 +403,7 @@ class Executor:
         vault.fed(fed)
         return True
 
-    def _history(self, live: Live) -> list[bytes]:
+    def _history(self, live: CachedRun) -> list[bytes]:
         """Return the plain events of a run; `Unavailable` until those of an encrypted one are open."""
         reader, run, vault = self._port.reader, live.core.run, live.vault
         events = runs.live_history(reader, live.id)
@@ -411,7 +413,7 @@ class Executor:
             raise Unavailable(f"run {live.id} is not decrypted yet; try again")
         return [*map(vault.event, events)]
 
-    def _build(self, live: Live) -> None:
+    def _build(self, live: CachedRun) -> None:
         core = live.core
         try:
             found = self._definition(core.run)
@@ -447,7 +449,7 @@ class Executor:
             self._definitions[key] = found
         return found
 
-    def _follow(self, live: Live, replay: Callable[[], None]) -> None:
+    def _follow(self, live: CachedRun, replay: Callable[[], None]) -> None:
         """Have the code of a run go on; if it cannot follow, the run is stuck here."""
         core = live.core
         try:
@@ -471,13 +473,13 @@ class Executor:
             log.error("run %s stops on this node: %s", live.id, core.stuck, extra=_about(core.run))
             self._drop(live)
 
-    def _try_later(self, live: Live) -> None:
+    def _try_later(self, live: CachedRun) -> None:
         """Have a step that was stopped tried again: the node may only have been busy."""
         self._slow[live.id] += 1
         pause = min(SLOW_AGAIN_MS * 2 ** (self._slow[live.id] - 1), SLOW_AGAIN_MS_MAX)
         self._alarms.later(live.id, "", Millis(self._port.now() + pause))
 
-    def _departure(self, live: Live, error: NonDeterminismError) -> str:
+    def _departure(self, live: CachedRun, error: NonDeterminismError) -> str:
         found = self._definition(live.core.run)
         assert found is not None, "a run without a definition has no replay"
         try:
@@ -486,7 +488,7 @@ class Executor:
             return str(error)
         return replay_errors.departure(error, found[2], events, self._watchdog)
 
-    def _drop(self, live: Live) -> None:
+    def _drop(self, live: CachedRun) -> None:
         """Close a run's generator; its `finally` blocks are code of the workflow too."""
         try:
             with self._watchdog:
@@ -613,7 +615,7 @@ class Executor:
         elif run.id in self.asleep:
             self.asleep[run.id] = _asleep(run.owner)  # It waits for something else now.
 
-    def _feed(self, live: Live, committed: Committed) -> None:
+    def _feed(self, live: CachedRun, committed: Committed) -> None:
         vault = live.vault
         if vault is not None and live.core.replay is not None:
             if (plain := vault.just_sealed(committed.events)) is None:
@@ -746,7 +748,7 @@ class Executor:
         ):
             self._driver.act(live)
 
-    def _chooses_version(self, live: Live) -> bool:
+    def _chooses_version(self, live: CachedRun) -> bool:
         """Let a run that asked for it begin anew with the version that new runs take, if that fits it."""
         run = live.core.run
         if not run.newest or run.owner != self._node or live.definition is None:
@@ -769,7 +771,7 @@ class Executor:
         self._look_at_own()
         self._work_soon()
 
-    def _takes_correction(self, live: Live) -> bool:
+    def _takes_correction(self, live: CachedRun) -> bool:
         """Move a run to the newest revision of its version, as soon as it is idle and if it fits."""
         run, own = live.core.run, live.definition
         if run.owner != self._node or own is None:
@@ -889,7 +891,7 @@ class Executor:
             raise RunConflict(f"run {run_id} does not fit {definition}").quoting(unfit)
         return self._driver.migrate(live, definition, index)
 
-    def _unfit(self, live: Live, definition: Definition, *, other_undo: bool) -> str:
+    def _unfit(self, live: CachedRun, definition: Definition, *, other_undo: bool) -> str:
         """Return why a run cannot go on with a definition; empty if it can."""
         events, begin = self._history(live), self._loader.start(definition)
         replay = Replay(live.id, begin, known=events)
@@ -962,7 +964,7 @@ class Executor:
 
 
 class _Around:
-    """`raftoral.owner.core.Surroundings` on a node."""
+    """`raftoral.owner.core.OwnerEnvironment` on a node."""
 
     __slots__ = ("_loader", "_port", "_watchdog", "chance")
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class Together:
+class PhaseBatch:
     """Inside ``with together:`` the work given to `do` waits until the end, and is then done in order, once each."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.replay.context import ResultAccess
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.execution.attempts import Attempts
-    from raftoral.runtime.execution.driver import Live
+    from raftoral.runtime.execution.driver import CachedRun
 
 _PLAIN: Final = b"p"
 _SEALED: Final = b"s"
@@ -59,7 +59,9 @@ class NodeResults(PlainResults):
 
     __slots__ = ("_attempts", "_live", "_loader", "_loop", "_vault", "_wait")
 
-    def __init__(self, live: Live, wait: ComputeWait, loader: Loader, attempts: Attempts) -> None:
+    def __init__(
+        self, live: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
+    ) -> None:
         self.incarnation = str(live.core.run.started_at)
         self._live, self._wait, self._loader, self._vault = live, wait, loader, live.vault
         self._attempts, self._loop = attempts, attempts.loop

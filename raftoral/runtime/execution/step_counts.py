@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 SPOTS_MAX: Final = 20
 
 
-class Spot(NamedTuple):
+class PendingStep(NamedTuple):
     """A step that a run waits for since the event at ``position``. It has no time, so runs that sleep can share it."""
 
     path: str
@@ -29,12 +29,12 @@ class Spot(NamedTuple):
     position: Position
 
 
-def spots_of(replay: Replay | None) -> tuple[Spot, ...]:
+def spots_of(replay: Replay | None) -> tuple[PendingStep, ...]:
     """Return the first steps that a replay waits for, the oldest first; updates come last, since they are always open."""
     if replay is None:
         return ()
     found = [
-        Spot(path, *kind_of(wait), *replay.asked_at(path))
+        PendingStep(path, *kind_of(wait), *replay.asked_at(path))
         for path, wait in islice(replay.waits.items(), SPOTS_MAX)
     ]
     return tuple(sorted(found, key=lambda each: each.kind == "update"))
@@ -59,7 +59,7 @@ def kind_of(wait: w.Wait) -> tuple[str, str]:
             return "callback", last_key(wait.path)
 
 
-class Stand(NamedTuple):
+class StepCountKey(NamedTuple):
     """What runs are counted by. ``need`` is ``waits`` or ``failing`` if a person may have to look at the step ``name``."""
 
     workflow: str
@@ -71,18 +71,18 @@ class Stand(NamedTuple):
     error: str = ""
 
 
-class Census:
+class StepCounts:
     """The runs of one group that this node owns, by where they stand."""
 
     def __init__(self) -> None:
         self.stale: set[RunId] = set()
         """Runs that may stand elsewhere now."""
-        self.stands: dict[Stand, dict[RunId, int]] = {}
+        self.stands: dict[StepCountKey, dict[RunId, int]] = {}
         """Since when each run stands there."""
-        self._unsorted: set[Stand] = set()
+        self._unsorted: set[StepCountKey] = set()
         self._among: dict[RunId, dict[RunId, int]] = {}
 
-    def put(self, run_id: RunId, stand: Stand, since: int) -> None:
+    def put(self, run_id: RunId, stand: StepCountKey, since: int) -> None:
         """Count a run that is not counted."""
         self._among[run_id] = among = self.stands.setdefault(stand, {})
         if among and since < next(iter(among.values())):

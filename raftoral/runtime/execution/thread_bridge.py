@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Crossing:
+class LoopQueue:
     """Hands things from any thread to one loop, in order, and all that have gathered together."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Bridge:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._ways: dict[asyncio.AbstractEventLoop, tuple[Crossing, Crossing]] = {}
+        self._ways: dict[asyncio.AbstractEventLoop, tuple[LoopQueue, LoopQueue]] = {}
         """For each loop that has called, the way to the node and back."""
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -98,11 +98,11 @@ class Bridge:
         for _, back in [*self._ways.values()]:
             back.flush()
 
-    def _open(self, caller: asyncio.AbstractEventLoop) -> tuple[Crossing, Crossing]:
+    def _open(self, caller: asyncio.AbstractEventLoop) -> tuple[LoopQueue, LoopQueue]:
         for loop in [*self._ways]:
             if loop.is_closed():
                 self._ways.pop(loop, None)
-        ways = self._ways[caller] = Crossing(self.loop, self._start), Crossing(caller, _respond)
+        ways = self._ways[caller] = LoopQueue(self.loop, self._start), LoopQueue(caller, _respond)
         return ways
 
     def _start(self, calls: Sequence[_Call]) -> None:
@@ -120,7 +120,7 @@ class _Call:
     __slots__ = ("back", "response", "task", "work")
 
     def __init__(
-        self, work: Coroutine[Any, Any, Any], response: asyncio.Future[Any], back: Crossing
+        self, work: Coroutine[Any, Any, Any], response: asyncio.Future[Any], back: LoopQueue
     ) -> None:
         self.work = work
         self.response = response

@@ -40,7 +40,7 @@ AT_ONCE_MAX: Final = 16
 
 
 class Vault:
-    """The plain values of one run: `raftoral.owner.core.Opened`."""
+    """The plain values of one run: `raftoral.owner.core.Decrypted`."""
 
     def __init__(self, sealer: Sealer, run: Run, opened: Callable[[], None]) -> None:
         """``opened`` is called when it is time to ask `has` again."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.base.subscriptions import Subscriptions
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
@@ -36,7 +36,7 @@ PAGE_BYTES_MAX: Final = 256 * 1024
 PAGE_EVENTS_MAX: Final = 500
 
 
-class Beginning(NamedTuple):
+class HistoryPrefix(NamedTuple):
     """The first events of a run, and the run as it stood then."""
 
     run: RunView
@@ -52,7 +52,7 @@ class Histories:
         routing: Routing,
         subscriptions: Subscriptions,
         lookup: Lookup,
-        definitions: Deploying,
+        definitions: DefinitionService,
     ) -> None:
         self._routing = routing
         self._subscriptions = subscriptions
@@ -159,7 +159,7 @@ class Histories:
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
 
-    async def beginning(self, run_id: str, count: int) -> Beginning:
+    async def beginning(self, run_id: str, count: int) -> HistoryPrefix:
         """Return the first ``count`` events of a run; `UsageError` if it has fewer."""
         view = await self._lookup.show(run_id)
         chosen, group = RunId(view.id), GroupId(view.group)
@@ -173,7 +173,7 @@ class Histories:
                 raise UsageError(f"run {run_id} has {len(events):,} events, not {count:,}")
             events += steps.events
             times += steps.times
-        return Beginning(view, events[:count], times[:count])
+        return HistoryPrefix(view, events[:count], times[:count])
 
     # -------------------------------------------------------------- followed
     async def follow(self, run_id: str, generation: int, position: int) -> AsyncGenerator[Steps]:

@@ -23,7 +23,7 @@ from raftoral.runtime.views import ReplayView, WorkflowView
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
-    from raftoral.runtime.definitions.deploying import Deploying
+    from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.runtime.history.histories import Histories
     from raftoral.runtime.visibility.lookup import Lookup
 
@@ -38,7 +38,7 @@ class Replays:
     """The replays of one node; all methods belong to the node's loop."""
 
     def __init__(
-        self, lookup: Lookup, histories: Histories, definitions: Deploying, loader: Loader
+        self, lookup: Lookup, histories: Histories, definitions: DefinitionService, loader: Loader
     ) -> None:
         self._lookup = lookup
         self._histories = histories

@@ -36,7 +36,7 @@ class _Ended(NamedTuple):
     generation: int
 
 
-class Reporting:
+class EndedRunReporter:
     """All methods belong to the node's loop."""
 
     def __init__(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import encryption_keys
 from raftoral.runtime.views import WarningView
-from raftoral.storage.disk_space import Level, Room, in_words
+from raftoral.storage.disk_space import DiskSpace, Level, in_words
 from raftoral.values import instant_of, millis_of
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ def _silent(seen: Seen, members: Iterable[int]) -> list[NodeView]:
 # ------------------------------------------------------------------ machines
 def _disks(seen: Seen) -> Iterator[WarningView]:
     for node in seen.nodes:
-        level = Room(node.disk_free, node.disk_size).level
+        level = DiskSpace(node.disk_free, node.disk_size).level
         if level is Level.AMPLE:
             continue
         left = f"the disk of {_name(node)} has {in_words(node.disk_free)} left of {in_words(node.disk_size)}"
@@ -350,7 +350,7 @@ def _groups(groups: Sequence[GroupView]) -> str:
 
 
 # ------------------------------------------------------------------ the log
-class Told:
+class LoggedWarnings:
     """Which warnings a log has: each is written once when it begins, and once when it is over.
 
     One that is gone at the next look is not written: a node that restarts is silent for a moment.

@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.backpressure import Lane
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.cluster.node_reports import Condition, Conditions
+    from raftoral.runtime.cluster.node_reports import Condition, NodeReports
     from raftoral.runtime.cluster.releases import Releases
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.definitions.versions import Versions
     from raftoral.runtime.environment import Network
-    from raftoral.runtime.execution.counters import Tally
+    from raftoral.runtime.execution.counters import Counters
     from raftoral.runtime.execution.executor import Executor
-    from raftoral.runtime.monitoring.replica_check import Comparing
+    from raftoral.runtime.monitoring.replica_check import ReplicaChecker
     from raftoral.runtime.queues.queues import Queues
     from raftoral.runtime.views import WarningView
     from raftoral.runtime.visibility.counts import Counts
@@ -28,9 +28,9 @@ class ObservedServices(Protocol):
     """The services that are read."""
 
     routing: Routing
-    conditions: Conditions
+    conditions: NodeReports
     releases: Releases
-    comparing: Comparing
+    comparing: ReplicaChecker
     versions: Versions
     counts: Counts
     queues: Queues
@@ -44,7 +44,7 @@ class Observed(Protocol):
     loader: Loader
     transport: Network
     executors: dict[GroupId, Executor]
-    tally: Tally
+    tally: Counters
     lanes: dict[str, Lane]
     warnings: list[WarningView]
     is_settled: bool

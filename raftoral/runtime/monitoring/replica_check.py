@@ -34,7 +34,7 @@ DIGEST_S: Final = 600.0
 """How long a member may take for the digest of a large state."""
 
 
-class Comparing:
+class ReplicaChecker:
     """The comparisons of the groups that this node leads, and what is known of all its groups."""
 
     def __init__(self, routing: Routing, host: Host) -> None:

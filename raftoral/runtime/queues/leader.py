@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.queues")
 
 
-class Tending:
+class QueueLeader:
     """The queues of the groups that this node leads; all methods belong to the node's loop."""
 
     def __init__(

@@ -39,7 +39,7 @@ PAUSE_S: Final = 0.2
 """How soon it is tried again after times were not taken."""
 
 
-class Firing:
+class ScheduleRunner:
     """The schedules of the groups that this node leads; all methods belong to the node's loop."""
 
     def __init__(self, routing: Routing, now: Callable[[GroupId], Millis]) -> None:

@@ -21,7 +21,7 @@ from raftoral.machines.commands import CountRuns
 from raftoral.machines.counters import Cause
 from raftoral.replay.describe import last_key
 from raftoral.runtime.base.routing import to_wire
-from raftoral.runtime.execution.step_counts import Census, Stand
+from raftoral.runtime.execution.step_counts import StepCountKey, StepCounts
 from raftoral.runtime.explanations import awaited, failing, literal, main_step
 from raftoral.runtime.pagination import cursor_of
 from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
@@ -200,17 +200,17 @@ class Counts:
         return [[*key, number] for key, number in found.items()]
 
     # -------------------------------------------------------------- what owners know
-    async def _stands(self) -> tuple[list[tuple[Stand, int, list[Any]]], list[int]]:
+    async def _stands(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
         """Return what the nodes have counted, and which of them are silent."""
         check_upgraded(self._routing, "counting by step")
         answers = await self._routing.ask_all("run.waits", self._own_stands, [])
         rows = chain.from_iterable(answers.values())
         nodes = management.nodes(self._routing.topology)
         silent = [int(each.id) for each in nodes if each.id not in answers]
-        return [(Stand(*stand), number, oldest) for stand, number, oldest in rows], silent
+        return [(StepCountKey(*stand), number, oldest) for stand, number, oldest in rows], silent
 
     async def _own_stands(self) -> list[Any]:
-        rows: dict[Stand, list[Any]] = {}
+        rows: dict[StepCountKey, list[Any]] = {}
         for group, executor in [*self._executors.items()]:
             census = executor.census()
             for looked, run_id in enumerate([*census.stale]):
@@ -226,12 +226,12 @@ class Counts:
                     row[1:] = row[1] + len(since), sorted(row[2] + first)[:EXAMPLES]
         return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
 
-    def _count(self, group: GroupId, census: Census, run_id: RunId) -> None:
+    def _count(self, group: GroupId, census: StepCounts, run_id: RunId) -> None:
         census.drop(run_id)
         run = runs.find(self._routing.state(group), run_id)
         if run is None or not run.live or run.owner != self._routing.node:
             return
-        stand, since = Stand(run.name, run.version), int(run.started_at)
+        stand, since = StepCountKey(run.name, run.version), int(run.started_at)
         if steps := self._lookup.standing(group, run):
             first = main_step(steps)
             key = first.name if first.kind in ("signal", "update") else last_key(first.path)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
 
 
-class Keeping:
+class CountEnabler:
     """The groups that this node leads and that may not keep them yet."""
 
     def __init__(self, routing: Routing, host: Host) -> None:

@@ -13,7 +13,7 @@ from raftoral.machines import management
 from raftoral.machines.commands import TakeOver, decode
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
-from raftoral.runtime.environment import Parts
+from raftoral.runtime.environment import Environment
 from raftoral.runtime.execution.watchdog import Watchdog
 from raftoral.storage.base import NodeStore
 from tests.sim.node import Process
@@ -107,7 +107,7 @@ class StackProcess(Process):
             stop_grace=timedelta(seconds=cluster.stop_grace_s),
             takeover_after=timedelta(seconds=cluster.takeover_after_s),
         )
-        parts = Parts(
+        parts = Environment(
             self.clock,
             cluster.chance,
             cluster.unique,
