@@ -18,8 +18,8 @@ from tests.bench.processes import free_port
 
 ROOT = Path(__file__).parents[2]
 QUICK = (
-    *("test_codec.py", "test_convert.py", "test_kv.py", "test_types.py", "test_values.py"),
-    "test_annotations.py",
+    *("test_codec.py", "test_kv.py"),
+    *(f"values/test_{name}.py" for name in ("annotations", "convert", "exact_types", "types")),
     *("raft", "replay", "lang", "lint", "registry", "machines", "golden"),
     *("testing/test_guide.py", "testing/test_patterns.py", "repl"),
 )

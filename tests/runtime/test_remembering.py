@@ -35,7 +35,7 @@ from raftoral.owner import core
 from raftoral.replay.history import AttemptFailed, Remembered, decode
 from raftoral.testing import crash_at_every_event
 from raftoral.testing.world import World
-from tests.runtime.cluster import Cluster, cluster, end, events, run
+from tests.runtime.executors import Cluster, cluster, end, events, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,7 +7,7 @@ import asyncio
 from raftoral import Compute, Flow, activity, workflow
 from raftoral.ids import RunId
 from raftoral.kv import MemoryKeyValue
-from tests.runtime.cluster import Cluster, registry
+from tests.runtime.executors import Cluster, registry
 from tests.virtual import run
 
 RUN = RunId("r")

@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 BEFORE = "de5885096ac063b2b33c14b701f403faa1aab007"
 """The last revision of release 0.2."""
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture

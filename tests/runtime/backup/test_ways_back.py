@@ -16,7 +16,7 @@ from tests.bench.processes import Cluster, Member
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-FAMILY = Path(__file__).with_name("family.py")
+FAMILY = Path(__file__).parents[1] / "family.py"
 
 
 def _cli(*arguments: str | Path) -> subprocess.CompletedProcess[str]:

@@ -10,7 +10,7 @@ import pytest
 
 from raftoral.runtime.config import GROUPS
 from tests.bench.processes import Cluster
-from tests.runtime import limited
+from tests.runtime.queues import limited
 
 RUNS = 600
 

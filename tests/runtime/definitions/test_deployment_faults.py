@@ -18,7 +18,7 @@ from raftoral.registry.calls import unbound
 from raftoral.replay.effects import Activity
 from raftoral.replay.history import ActivityEnded, RunEnded
 from tests import virtual
-from tests.runtime.cluster import cluster, end, events, run
+from tests.runtime.executors import cluster, end, events, run
 
 
 def doing(name: str, calls: list[str], seconds: float = 0) -> Activity[Any, Any]:

@@ -14,7 +14,7 @@ from raftoral.ids import Index, RunId, Version
 from raftoral.machines.commands import Pause, Resume, Signal, StartRun
 from raftoral.runtime.base.sealing import Sealer
 from tests import virtual
-from tests.runtime.cluster import Port, check_history, cluster, end, registry
+from tests.runtime.executors import Port, check_history, cluster, end, registry
 
 
 class _Shaky:

@@ -246,8 +246,8 @@ def test_runs_leave_nothing_for_the_cycle_collector():
     It runs in a process of its own: the collector also finds what other tests and their threads release.
     """
     done = subprocess.run(
-        [sys.executable, "-m", "tests.runtime.test_budget"],
-        cwd=Path(__file__).parents[2],
+        [sys.executable, "-m", "tests.runtime.execution.test_budget"],
+        cwd=Path(__file__).parents[3],
         capture_output=True,
         text=True,
         check=False,

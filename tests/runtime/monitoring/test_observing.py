@@ -19,7 +19,7 @@ from tests.bench.processes import Cluster
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 CALLER = "0af7651916cd43dd8448eb211c80319d"
 
 

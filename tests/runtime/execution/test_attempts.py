@@ -19,7 +19,7 @@ from raftoral.replay.context import ActivityContext
 from raftoral.replay.effects import Activity, Compute, activity
 from raftoral.replay.remembered import Memory
 from raftoral.runtime.execution.attempts import Attempts, Outcome
-from tests.runtime import computing
+from tests.runtime.execution import computing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -270,9 +270,13 @@ def reads_in_thread(text: str) -> Any:
 @pytest.mark.parametrize(
     ("activity", "name", "place"),
     [
-        (reads, "JSONDecodeError", ("tests/runtime/test_attempts.py:", " in read")),
-        (reads_in_thread, "JSONDecodeError", ("tests/runtime/test_attempts.py:", " in read")),
-        (computing.refuse, "ValueError", ("tests/runtime/computing.py:", " in refuse")),
+        (reads, "JSONDecodeError", ("tests/runtime/execution/test_attempts.py:", " in read")),
+        (
+            reads_in_thread,
+            "JSONDecodeError",
+            ("tests/runtime/execution/test_attempts.py:", " in read"),
+        ),
+        (computing.refuse, "ValueError", ("tests/runtime/execution/computing.py:", " in refuse")),
     ],
 )
 def test_a_failed_attempt_leaves_its_traceback_and_its_last_line(

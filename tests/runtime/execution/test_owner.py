@@ -56,7 +56,7 @@ from raftoral.replay.history import (
     ValueRecorded,
 )
 from raftoral.runtime.execution import attempts
-from tests.runtime.cluster import (
+from tests.runtime.executors import (
     ByHand,
     Cluster,
     check_history,

@@ -24,7 +24,7 @@ from raftoral.replay.effects import (
 )
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.testing import run as run_in_test
-from tests.runtime.cluster import Cluster, cluster, end, events, registry, run
+from tests.runtime.executors import Cluster, cluster, end, events, registry, run
 
 LEDGER: Counter[str] = Counter()
 PRICES = {"lamp": 30}

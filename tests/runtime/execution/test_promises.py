@@ -36,7 +36,7 @@ from raftoral.replay.effects import Update as Request
 from raftoral.replay.history import ActivityEnded, RunEnded, SignalReceived, UpdateAnswered
 from raftoral.testing import Takes, World
 from tests import virtual
-from tests.runtime.cluster import Cluster, cluster, end, events, registry, run
+from tests.runtime.executors import Cluster, cluster, end, events, registry, run
 
 LEDGER: Counter[str] = Counter()
 

@@ -45,7 +45,7 @@ from raftoral.replay.history import (
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.executor import YOUNG_S
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT
-from tests.runtime.cluster import (
+from tests.runtime.executors import (
     ByHand,
     check_history,
     cluster,
@@ -316,7 +316,7 @@ async def test_a_failure_keeps_the_line_that_raised_it_and_the_code_sees_none_of
         await made.ended("r")
         _, paid, seen, last = events(made, "r")
         line = charge.function.__code__.co_firstlineno + 2
-        where = f"tests/runtime/test_executor.py:{line} in charge"
+        where = f"tests/runtime/execution/test_executor.py:{line} in charge"
         assert describe(paid) == (
             f"ActivityEnded pay = payments.charge({{}}) -> failed KeyError: 'id' at {where}"
         )

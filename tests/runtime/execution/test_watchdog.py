@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, StepTooLong, Watchdog
-from tests.runtime.cluster import ByHand
+from tests.runtime.executors import ByHand
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -92,7 +92,7 @@ def test_a_debugger_works_behind_a_step_that_was_stopped() -> None:
     program = """
 import sys
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, StepTooLong
-from tests.runtime.cluster import ByHand
+from tests.runtime.executors import ByHand
 
 watchdog = ByHand()
 watchdog.start()

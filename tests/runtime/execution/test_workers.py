@@ -18,8 +18,18 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay.effects import Activity, Compute, Flow, Race, Sleep, activity, workflow
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.runtime.execution.worker import framed
-from tests.runtime.cluster import cluster, end, events, registry
-from tests.runtime.computing import Hidden, Order, fall, part, refuse, spin, total, watch, where
+from tests.runtime.execution.computing import (
+    Hidden,
+    Order,
+    fall,
+    part,
+    refuse,
+    spin,
+    total,
+    watch,
+    where,
+)
+from tests.runtime.executors import cluster, end, events, registry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
