@@ -1,11 +1,12 @@
-"""Which release can read what: one number for a cluster, and what needs which number.
+"""Format numbers: which release reads which, and which format each feature needs.
 
-Nodes of two releases run together while a cluster is upgraded. So a node writes nothing that another one
-cannot read: the cluster has a *format* in group 0, and it goes up only when every node can read the next one
-and an operator has ended the upgrade (`raftoral.runtime.cluster.releases`). Owns the table and nothing else.
+Nodes of two releases run together during a rolling upgrade, so a node must write nothing that another cannot
+read. Group 0 stores the cluster's *format*. It increases only when every node can read the next one and an
+operator has finished the upgrade (`raftoral.runtime.cluster.releases`).
 
-Who adds a command, a field of one or an event enters it here under the next format: ``tag``, ``tag.field``,
-``event:tag`` or ``event:tag.field``. A field counts only where it is written: those at the end that have their defaults are left out.
+Enter a new command, event or field in `NEEDS` under the next format, as ``tag``, ``tag.field``, ``event:tag`` or
+``event:tag.field``. A field counts only where it is written: trailing fields with default values are omitted.
+Enter anything else in `FEATURES`. Code asks `supports` by name and never compares format numbers.
 """
 
 from __future__ import annotations
@@ -24,9 +25,6 @@ MIGRATED_TO: Final = 3
 
 MIGRATED: Final = "+migrated"
 """What the nodes of a migrated cluster append to its id when they connect, so that old nodes stay apart."""
-
-IDLE_FRAMES: Final = 3
-"""The format from which on nodes send IDLE frames (`raftoral.groups.sleep`)."""
 
 NEEDS: Final = {
     "node.replaces": 2,
@@ -86,4 +84,46 @@ NEEDS: Final = {
     "form.replicas": OLDEST,
     "format": OLDEST,
 }
-"""What is newer than the first format."""
+"""The first format that has each command, event or field. Those of format 1 are not listed."""
+
+FEATURES: Final = {
+    "filters": 2,  # `where` in lists, and counts by step.
+    "former_names": 2,  # A new node may take the name of one that is being removed.
+    "revisions": 2,  # An amended definition keeps its earlier code.
+    "run_actors": 2,  # `RunView.owners` and `RunView.actors`.
+    "schedule_recent": 2,  # `ScheduleView.recent`.
+    "attempt_details": 3,  # The newer fields of `AttemptView`.
+    "check_fields": 3,  # The compatibility checks of a deploy, as fields instead of text.
+    "code_reach": 3,  # `Definition.reach`, and the line numbers of `.rwf` functions.
+    "idle_frames": 3,  # See `raftoral.groups.sleep`.
+    "rwf:after until": 2,
+    "rwf:compute ... limit": 2,
+    "rwf:on newest": 2,
+    "rwf:await ... where": 3,
+    "rwf:call ... timeout": 3,
+    "rwf:now()": 3,
+    "rwf:on ... where": 3,
+    "rwf:outcome.Failed(name: ..., field)": 3,
+    "rwf:query ... = input": 3,
+    "rwf:retry ... never": 3,
+    "rwf:xs[a:b]": 3,
+}
+"""The first format for what is neither a command nor an event: behaviour, peer messages and `.rwf` syntax."""
+
+
+def first_format(feature: str) -> int:
+    """Return the first format that has ``feature``, a key of `NEEDS` or `FEATURES`."""
+    return NEEDS.get(feature) or FEATURES[feature]
+
+
+def supports(cluster_format: int, feature: str) -> bool:
+    """Return whether a cluster of that format may use ``feature``, a key of `NEEDS` or `FEATURES`."""
+    return cluster_format >= first_format(feature)
+
+
+def upgrade_required(needed: int) -> str:
+    """Return the message for a request that needs a newer format than the cluster's."""
+    return (
+        f"this needs release {RELEASES[needed]} on every node, followed by `raftoral upgrade --finish`; "
+        "`raftoral upgrade` shows what is missing"
+    )

@@ -17,7 +17,7 @@ from raftoral.cli.options import (
     signature_of,
     tell,
 )
-from raftoral.formats import OLDEST
+from raftoral.formats import supports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -85,7 +85,7 @@ def _compared(http: Client, code: Any, definition: Definition, *, other_undo: bo
     found = shapes(histories, code, other_undo=other_undo)
     live = sum(one.runs for one in found)
     unfit = [one for one in found if one.misfit]
-    may_stay = definition.kind == "rwf" and http.status().format > OLDEST
+    may_stay = definition.kind == "rwf" and supports(http.status().format, "revisions")
     if may_stay and not any(one.other_undo for one in unfit):
         for one in unfit:
             print(f"  keep the old code: {one.line()}")

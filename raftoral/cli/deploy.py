@@ -23,7 +23,7 @@ from raftoral.cli.options import (
     signature_of,
     tell,
 )
-from raftoral.formats import OLDEST
+from raftoral.formats import supports
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -161,7 +161,7 @@ def deploy(
         unsafe = any(each.is_live and not each.change.safe for each in models)
         wrong = any(report.wrong for report in reports) or (unsafe and not breaking)
         views: Sequence[DefinitionView] = ()
-        if len(new) > 1 and not wrong and http.status().format == OLDEST:
+        if len(new) > 1 and not wrong and not supports(http.status().format, "deployall"):
             tell(
                 "until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none"
             )
@@ -212,7 +212,9 @@ def _deployed(
     definitions = [each.definition for each in candidates]
     by = os.environ.get("USER", "")
     try:
-        as_fields = any(each.shapes or each.ended for each in reports) and http.status().format >= 3
+        as_fields = any(each.shapes or each.ended for each in reports) and supports(
+            http.status().format, "check_fields"
+        )
         return http.deploy_all(
             definitions,
             checked_against=against,

@@ -1,4 +1,4 @@
-"""The deprecated client of the first release, as an adapter of `raftoral.Client`."""
+"""The deprecated client of commit a8fbda7, as an adapter of `raftoral.Client`."""
 
 from __future__ import annotations
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError
+from raftoral.formats import supports
 from raftoral.lang.ir import (
     DEPTH_MAX,
     INPUT,
@@ -92,12 +93,12 @@ _EFFECTS: Final[dict[str, tuple[str, ...]]] = {
 }
 
 _NEW_STATEMENTS: Final = {
-    "renew": ("on newest", 2),
-    "call_within": ("call ... timeout", 3),
-    "now": ("now()", 3),
-    "receive_where": ("await ... where", 3),
+    "renew": "on newest",
+    "call_within": "call ... timeout",
+    "now": "now()",
+    "receive_where": "await ... where",
 }
-"""How a source spells them, and the first format that has them."""
+"""The source form of each statement that format 1 lacks; see `raftoral.formats.FEATURES`."""
 
 
 def decode(data: bytes) -> Unit:
@@ -125,7 +126,7 @@ def new_forms(data: bytes, cluster_format: int = 1) -> list[str]:
     """Return the forms in a stored program that nodes of that format cannot read, as a source spells them."""
     reader = _Reader(decode(data))
     reader.check()
-    return sorted(form for form, since in reader.new_forms if since > cluster_format)
+    return sorted(form for form in reader.new_forms if not supports(cluster_format, f"rwf:{form}"))
 
 
 def _is(value: Any, kind: type) -> Any:
@@ -152,7 +153,7 @@ class _Reader:
         self.effects = False
         self.depth = 0
         self.statements = 0
-        self.new_forms: set[tuple[str, int]] = set()
+        self.new_forms: set[str] = set()
         self.children: set[tuple[str, int]] = set()
         self.activities = _names(unit.activities)
         self.records = _names(unit.records)
@@ -273,7 +274,7 @@ class _Reader:
                 self.type(kind)
                 self.each(self.text, cells)
                 if any(name.startswith(INPUT) for name in cells):
-                    self.new_forms.add(("query ... = input", 3))
+                    self.new_forms.add("query ... = input")
                 self.slots = query_slots(cells, expr)
                 if self.slots > _SLOTS_MAX:
                     raise damaged("a query")
@@ -333,7 +334,7 @@ class _Reader:
         if _is(name, str) not in PRIMITIVES:
             raise damaged(f"operation {name!r:.30}")
         if name == "slice":
-            self.new_forms.add(("xs[a:b]", 3))
+            self.new_forms.add("xs[a:b]")
 
     def function_number(self, number: Any) -> None:
         if not 0 <= _is(number, int) < self.functions:
@@ -407,7 +408,7 @@ class _Reader:
                 for _, inner in pairs_of(fields):
                     self.pattern(inner)
             case ["error_fields", str(), list(fields)]:
-                self.new_forms.add(("outcome.Failed(name: ..., field)", 3))
+                self.new_forms.add("outcome.Failed(name: ..., field)")
                 self.pattern(["record", fields])
             case _:
                 raise damaged("a pattern")
@@ -444,7 +445,7 @@ class _Reader:
             case []:
                 return []
             case [[str(name), by]] if is_key(name):
-                self.new_forms.add(("compute ... limit", 2))
+                self.new_forms.add("compute ... limit")
                 return [by]
             case _:
                 raise damaged("the queue of a compute")
@@ -461,7 +462,7 @@ class _Reader:
                         self.expr(span)
                 self.each(self.text, only)
             case [*rest, list(never)] if len(rest) == 6:
-                self.new_forms.add(("retry ... never", 3))
+                self.new_forms.add("retry ... never")
                 self.policy(rest)
                 self.each(self.text, never)
             case _:
@@ -487,7 +488,7 @@ class _Reader:
             case ["signal", str(), slot]:
                 self.slot(slot)
             case ["signal", str(), slot, condition]:
-                self.new_forms.add(("on ... where", 3))
+                self.new_forms.add("on ... where")
                 self.slot(slot)
                 self.expr(condition)
             case ["update", str(), slot, answer]:
@@ -537,7 +538,7 @@ class _Reader:
                 case ["branch", str(), block]:
                     pass
                 case ["until", time, block]:
-                    self.new_forms.add(("after until", 2))
+                    self.new_forms.add("after until")
                     self.expr(time)
                 case ["after", pause, block]:
                     self.expr(pause)

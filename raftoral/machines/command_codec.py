@@ -44,7 +44,7 @@ def command(kind: type[K]) -> type[K]:
 class Command:
     """One command; subclasses name their tag and declare their fields in order.
 
-    Fields at the end that have their defaults are left out, so that a node of the release before can
+    Fields at the end that have their defaults are left out, so that a node of an earlier release can
     read a command whose new fields say nothing new.
     """
 

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
-from raftoral.formats import NEWEST, OLDEST
+from raftoral.formats import NEWEST, OLDEST, supports
 from raftoral.ids import MANAGEMENT, NOBODY, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import commands, encryption_keys, tokens
 from raftoral.machines.base import Unreadable
@@ -499,8 +499,12 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
     stay = staying(txn)
     former = node(txn, command.replaces) if command.replaces in stay else None
     name = command.name or (former.name if former is not None else f"node-{new}")
-    # In the first release a node that leaves keeps its name, and all nodes must decide alike.
-    named = [each for each in present if each.id in stay or cluster_format(txn) == OLDEST]
+    # In format 1 a leaving node keeps its name, and all nodes must decide alike.
+    named = [
+        each
+        for each in present
+        if each.id in stay or not supports(cluster_format(txn), "former_names")
+    ]
     if any(each.name == name and each != former for each in named):
         raise UsageError(
             f"a node called {name!r} is in the cluster already; start this one with another --name"
@@ -721,7 +725,7 @@ def _amend(
     txn: Transaction, index: Index, data: bytes, instead_of: str
 ) -> tuple[Result, Sequence[Event]]:
     definition = _definition(data)
-    keep = cluster_format(txn) > OLDEST  # The first release keeps no revisions.
+    keep = supports(cluster_format(txn), "revisions")
     changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
     if refusal:
         return ["refused", "definition_refused", refusal], ()
@@ -745,7 +749,7 @@ def _deploy(
     """
     definition = _definition(data)
     begins = catalog.Standing()
-    if cluster_format(txn) > OLDEST:
+    if supports(cluster_format(txn), "standing"):
         before = catalog.for_new_runs(txn, definition.name)
         waits = (
             definition.kind == "python"

@@ -322,7 +322,7 @@ def _put_standing(txn: Transaction, name: str, version: int, now: Standing) -> N
     key = _key(name, version, b"s")
     now = now._replace(check=now.check or standing(txn, name, version).check)
     if now == Standing():
-        txn.delete(key)  # The first release writes none.
+        txn.delete(key)  # Release 0.2 writes none.
     else:
         txn.put(key, pack_record(trimmed(now)))
 

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from raftoral.codec import UNREADABLE, pack_record, record_reader, trimmed, unpack_record
 from raftoral.errors import CorruptionError, UsageError
+from raftoral.formats import supports
 from raftoral.registry.models import ModelChange, Models, model_changes
 
 if TYPE_CHECKING:
@@ -52,12 +53,13 @@ class Definition:
 
     def in_format(self, format_: int) -> Definition:
         """Return this code as a cluster of that format stores it: before 3, as release 0.3 defines it."""
-        if format_ < 3 and self.kind == "rwf":
+        has_reach = supports(format_, "code_reach")
+        if not has_reach and self.kind == "rwf":
             from raftoral.lang.verify import decode
 
             unit = decode(self.ir)
             return replace(self, ir=replace(unit, places=[]).encode()) if unit.places else self
-        if format_ >= 3 or not self.reach:
+        if has_reach or not self.reach:
             return self
         interface = Interface.of(self)
         return replace(self, meaning_hash=_meaning(interface, interface.pieces), reach=b"")

@@ -13,14 +13,14 @@ from typing import Final
 
 from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, Values
 from raftoral.convert.hints import ALL_OR_NOTHING, EACH_ALONE, Hints
+from raftoral.formats import supports
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """One set of rules; ``number`` is what `RunStarted.rules` holds, ``format`` the first that can store it."""
+    """One set of rules; ``number`` is what `RunStarted.rules` holds."""
 
     number: int
-    format: int
     hints: Hints = EACH_ALONE
     """How the annotations of workflows, activities and classes are read."""
     values: Values = EXACT_VALUES
@@ -43,11 +43,10 @@ class Rules:
     """Whether `xs[-1]` of `.rwf` is the last item; else it is out of range."""
 
 
-CURRENT: Final = Rules(number=1, format=3)
+CURRENT: Final = Rules(number=1)
 
 EARLIER: Final = Rules(
     number=0,
-    format=1,
     hints=ALL_OR_NOTHING,
     values=EARLIER_VALUES,
     explains_failures=False,
@@ -61,7 +60,6 @@ EARLIER: Final = Rules(
 LEGACY: Final = replace(
     EARLIER,
     number=-1,
-    format=3,
     parks_on_bug=False,
     compensates_in_doubt=False,
     compensates_concurrently=False,
@@ -89,4 +87,4 @@ def is_known(number: object) -> bool:
 
 def for_new_runs(cluster_format: int) -> Rules:
     """Return the rules of a run that starts now in a cluster of that format."""
-    return CURRENT if cluster_format >= CURRENT.format else EARLIER
+    return CURRENT if supports(cluster_format, "start.rules") else EARLIER

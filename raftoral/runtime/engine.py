@@ -23,7 +23,7 @@ from raftoral.errors import (
     Unavailable,
     UsageError,
 )
-from raftoral.formats import MIGRATED, OLDEST
+from raftoral.formats import MIGRATED, supports
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId
@@ -496,7 +496,9 @@ class Engine:
     def _amended(self, definition: Definition) -> None:
         """Let runs go on with corrected code. Running attempts stay, if the old code is kept for them."""
         topology = self.host.groups[MANAGEMENT].state
-        is_kept = definition.kind == "rwf" and management.cluster_format(topology) > OLDEST
+        is_kept = definition.kind == "rwf" and supports(
+            management.cluster_format(topology), "revisions"
+        )
         if not is_kept or any(each.owners()[NOBODY] for each in self.executors.values()):
             # Only this gives owners to runs that have none.
             self.application_changed("" if is_kept else definition.name)

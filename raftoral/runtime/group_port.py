@@ -76,9 +76,10 @@ class GroupPort:
         known = runs.members(self.reader).get(self._engine.node)
         return known is not None and known[0] == self._engine.incarnation
 
-    def refusal(self, command: bytes) -> RaftoralError | None:
-        """Return why some nodes could not read a command; None if all can."""
-        return None if self._host.refusal is None else self._host.refusal(command)
+    def supports(self, feature: str) -> bool:
+        """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
+        # The host refuses nothing once the cluster has the newest format. This is called for every step.
+        return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
     def ask_permit(
         self, place: Place, since: Millis, told: Callable[[Permit, bool], None]

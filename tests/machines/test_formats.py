@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import fields
 from pathlib import Path
 
 import pytest
 
+import raftoral
 from raftoral.codec import pack
 from raftoral.errors import ReleaseTooOld
-from raftoral.formats import NEEDS, NEWEST, OLDEST, RELEASES
+from raftoral.formats import FEATURES, NEEDS, NEWEST, OLDEST, RELEASES, supports
 from raftoral.ids import Epoch, NodeId, RunId
+from raftoral.lang import verify
 from raftoral.machines import commands, management
 from raftoral.machines.base import Unreadable
 from raftoral.replay import history
@@ -40,6 +43,17 @@ def test_whatever_is_new_is_in_the_table() -> None:
     assert NEEDS.keys() <= new
     assert first <= _known(), "nothing that was ever written is forgotten"
     assert [*RELEASES] == [*range(OLDEST, NEWEST + 1)]
+
+
+def test_every_feature_that_the_source_asks_for_is_in_a_table() -> None:
+    """A misspelt name would otherwise raise only during an upgrade, and an unused one would rot."""
+    source = "\n".join(path.read_text() for path in Path(raftoral.__file__).parent.rglob("*.py"))
+    asked = {*re.findall(r'\bsupports\(\s*(?:[^"\n]+, )?"([^"]+)"\s*\)', source)}
+    asked |= {f"rwf:{form}" for form in re.findall(r'new_forms\.add\("([^"]+)"', source)}
+    asked |= {f"rwf:{form}" for form in verify._NEW_STATEMENTS.values()}
+    assert FEATURES.keys() <= asked <= FEATURES.keys() | NEEDS.keys()
+    assert not FEATURES.keys() & NEEDS.keys()
+    assert [supports(number, "idle_frames") for number in (2, 3, NEWEST)] == [False, True, True]
 
 
 def test_the_newest_part_of_a_command_says_what_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:

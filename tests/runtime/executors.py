@@ -105,9 +105,9 @@ class Port:
         """Tell whether this start of the node is known."""
         return runs.members(self.state).get(self._node) == (self.incarnation, True)
 
-    def refusal(self, _command: bytes) -> RaftoralError | None:
-        """Return None: all nodes can read everything."""
-        return None
+    def supports(self, _feature: str) -> bool:
+        """Return True: all nodes can read everything."""
+        return True
 
     def sealer(self) -> Any:
         """Refuse: these runs are not encrypted."""

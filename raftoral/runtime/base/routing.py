@@ -23,7 +23,7 @@ from raftoral.errors import (
     UnknownDefinition,
     UsageError,
 )
-from raftoral.formats import OLDEST
+from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, NOBODY, GroupId, NodeId, RunId
 from raftoral.machines import management
 from raftoral.machines.commands import By
@@ -77,6 +77,10 @@ class Routing:
     def topology(self) -> Reader:
         """What this node has applied of group 0."""
         return self._host.groups[MANAGEMENT].state
+
+    def supports(self, feature: str) -> bool:
+        """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
+        return supports(management.cluster_format(self.topology), feature)
 
     def group_of(self, name: RunId | str) -> GroupId:
         """Return the execution group that a run (or another thing with a slot) belongs to."""
@@ -168,7 +172,7 @@ class Routing:
 
     async def say(self, run_id: RunId, command: bytes, by: str = "") -> Result:
         """Put a command about a run through the log of its group, with the name of who asks, if that can be kept."""
-        if by and management.cluster_format(self.topology) > OLDEST:
+        if by and self.supports("by"):
             command = By(by, command).encode()
         return await self.propose(self.group_of(run_id), command)
 

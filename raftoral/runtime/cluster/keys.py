@@ -11,7 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import CodecFailed, RaftoralError
-from raftoral.formats import NEEDS
+from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import encryption_keys, management
 from raftoral.machines.commands import ReportKeys
@@ -96,7 +96,7 @@ class Keys:
         topology, node = self._routing.topology, self._routing.node
         if not management.codec_mark(topology):
             return None
-        if management.cluster_format(topology) < NEEDS[ReportKeys.tag]:
+        if not supports(management.cluster_format(topology), ReportKeys.tag):
             return None
         self._read()
         own = self._own()

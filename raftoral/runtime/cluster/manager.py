@@ -14,7 +14,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from raftoral.formats import NEEDS
+from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, GroupId, Millis, NodeId
 from raftoral.machines import management, owners, retention, runs
 from raftoral.machines.commands import (
@@ -159,7 +159,7 @@ class Manager:
         learning = management.learners(topology)
         leaving = management.leaving(topology)
         self._count_grace(topology, leaving)
-        self._may_plan = management.cluster_format(topology) >= NEEDS["takeover.planned"]
+        self._may_plan = supports(management.cluster_format(topology), "takeover.planned")
         for group in desired:
             is_meant = self._node in (*desired[group], *learning.get(group, ()))
             if group in self._host.groups:

@@ -1,7 +1,7 @@
 """Which release each node runs, and the step to the next format once all can read it.
 
 A cluster is upgraded node by node, and goes on meanwhile. Until the upgrade is ended, nodes write only what the
-release before reads too, so each of them can also go back. The rule it keeps: no node writes a format before
+previous release reads too, so each of them can also go back. The rule it keeps: no node writes a format before
 every node has stored that it will never run a release again that cannot read it. Nodes tell each other their
 releases by calls and not by group 0, since an older node could not read that there.
 """
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral import __version__
 from raftoral.errors import RaftoralError, ReleaseTooOld, Unavailable, UsageError
-from raftoral.formats import IDLE_FRAMES, NEWEST, OLDEST, RELEASES
+from raftoral.formats import NEWEST, OLDEST, RELEASES, supports, upgrade_required
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import UseFormat, needed_format
@@ -57,7 +57,7 @@ class Releases:
         if now > NEWEST:
             raise ReleaseTooOld(f"the cluster writes format {now}, and this release reads {NEWEST}")
         self._host.use_format(now)
-        self._host.sleep.with_peers = now >= IDLE_FRAMES
+        self._host.sleep.with_peers = supports(now, "idle_frames")
         if now == NEWEST:
             self._host.refusal = None  # Nothing that this release writes is newer.
         for node in management.nodes(self._routing.topology):
@@ -108,7 +108,7 @@ class Releases:
             return "; ".join(todo)
         return (
             f"all nodes run release {RELEASES.get(wanted, self._newest())} or newer: `raftoral upgrade --finish` "
-            "enables what is new in it; until then each node can still go back to the release before"
+            f"enables its new features; until then each node can still be rolled back to release {RELEASES[now]}"
         )
 
     async def finish(self) -> None:
@@ -152,10 +152,7 @@ class Releases:
             return None  # The machine refuses it, and says why.
         if needed <= management.cluster_format(self._routing.topology):
             return None
-        return Unavailable(
-            f"this needs release {RELEASES[needed]} on every node, and the end of the upgrade to it: "
-            "`raftoral upgrade` shows what is missing"
-        )
+        return Unavailable(upgrade_required(needed))
 
     # -------------------------------------------------------------- calls
     async def _ask(self, node: NodeId) -> None:

@@ -10,9 +10,8 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
-from raftoral.formats import NEEDS
 from raftoral.ids import MANAGEMENT, Index, Position, RunId, Version
-from raftoral.machines import management, runs
+from raftoral.machines import runs
 from raftoral.machines.commands import Adopt, RetryRun
 from raftoral.machines.retry import causes, truncation
 from raftoral.registry import catalog
@@ -55,7 +54,7 @@ class ForkService:
         return int(result[2])
 
     def _is_thorough(self) -> bool:
-        return management.cluster_format(self.starts.routing.topology) >= NEEDS["retry.thorough"]
+        return self.starts.routing.supports("retry.thorough")
 
     async def _why_futile(self, run: RunView) -> str:
         """Return why a retry of a run can change nothing, and what can; empty if it may."""

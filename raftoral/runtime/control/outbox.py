@@ -25,8 +25,7 @@ from raftoral.errors import (
     Unavailable,
     UnknownRun,
 )
-from raftoral.formats import NEEDS
-from raftoral.machines import children, management, outbox, queued_runs
+from raftoral.machines import children, outbox, queued_runs
 from raftoral.machines.commands import (
     Delivered,
     Grant,
@@ -251,7 +250,7 @@ class _Lane:
         """Return the command that carries a message, or what is known without carrying it."""
         match message:
             case Say(command=command):
-                if management.cluster_format(self._source.routing.topology) >= NEEDS[Grant.tag]:
+                if self._source.routing.supports(Grant.tag):
                     command = queued_runs.as_grant(command)
                 return Delivered(self._source.group, number, self._source.low(), command)
             case Begin():

@@ -24,9 +24,8 @@ from raftoral.errors import (
     UpdateRefused,
     UsageError,
 )
-from raftoral.formats import NEEDS
 from raftoral.ids import Epoch
-from raftoral.machines import mail, management, runs
+from raftoral.machines import mail, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     JOIN,
@@ -212,7 +211,7 @@ class Requests:
     ) -> None:
         """Let a run begin nothing more."""
         chosen = runs.check_known_id(run_id)
-        separate = management.cluster_format(self._routing.topology) >= NEEDS["pause.separate"]
+        separate = self._routing.supports("pause.separate")
         if not separate and (queue := (await self._lookup.show(chosen)).queue):
             raise UsageError(
                 f"run {run_id} waits in queue {queue}, and cannot be paused there until the upgrade is "

@@ -11,7 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
-from raftoral.formats import NEEDS, NEWEST, OLDEST
+from raftoral.formats import OLDEST, RELEASES
 from raftoral.ids import MANAGEMENT
 from raftoral.lang.compile import activities, children, compile_source
 from raftoral.lang.render import render_all
@@ -140,13 +140,13 @@ class DefinitionService:
                 log.warning("%s", text)
 
     def _check_readable(self, definitions: list[Definition]) -> None:
-        """Refuse what the release before cannot read, as long as a node may run it."""
+        """Refuse `.rwf` syntax that is newer than the cluster's format."""
         cluster_format = management.cluster_format(self._routing.topology)
-        for each in definitions if cluster_format < NEWEST else ():
+        for each in definitions:
             if each.kind == "rwf" and (forms := new_forms(each.ir, cluster_format)):
                 raise DefinitionRefused(
-                    f"{each.name} uses `{forms[0]}`, which the release before cannot read. Finish the "
-                    "upgrade first: `raftoral upgrade` shows what is missing"
+                    f"{each.name} uses `{forms[0]}`, which nodes of release {RELEASES[cluster_format]} cannot read. "
+                    "Finish the upgrade first: `raftoral upgrade` shows what is missing"
                 )
 
     async def deploy_all(
@@ -173,15 +173,15 @@ class DefinitionService:
         share: Share = ALL,
     ) -> list[DefinitionView]:
         self._routing.check_room(MANAGEMENT)
-        if share != ALL and management.cluster_format(self._routing.topology) < NEEDS["rollback"]:
+        if share != ALL and not self._routing.supports("rollback"):
             raise DefinitionRefused(
                 "a deploy to a share needs the end of the upgrade: `raftoral upgrade` shows what is missing"
             )
         definitions = [*map(self._as_deployed, definitions)]
         await self._check_signatures(definitions)
         self._check_readable(definitions)
-        if management.cluster_format(self._routing.topology) == OLDEST:
-            # Nodes of the release before know no such command. They get one after the other, as from there.
+        if not self._routing.supports("deployall"):
+            # Release 0.2 has no such command, so the definitions are deployed one by one.
             return [await self.deploy(each) for each in definitions]
         definitions = [*map(self._storable, definitions)]
         encoded = [each.encode() for each in definitions]

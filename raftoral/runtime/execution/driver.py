@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unavailable
-from raftoral.ids import NOBODY, Epoch, Index, Millis, NodeId, Position, RunId, Version
+from raftoral.formats import first_format, upgrade_required
+from raftoral.ids import NOBODY, Index, Millis, NodeId, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
@@ -39,7 +40,7 @@ from raftoral.owner.core import (
 )
 from raftoral.replay.context import Pulse
 from raftoral.replay.failures import as_error, failure_of
-from raftoral.replay.history import ActivityEnded, Remembered, encode, is_kind
+from raftoral.replay.history import ActivityEnded, is_kind
 from raftoral.replay.rules import CURRENT
 from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
@@ -63,11 +64,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.executor")
 
 MANY_MAX: Final = 256
-
-_A_PART: Final = Settle(
-    RunId(""), Epoch(0), Position(0), b"", [encode(Remembered("path", "part", 0, None))]
-).encode()
-"""A settlement as that of any part, to ask whether every node can read one."""
 
 
 @dataclass(slots=True)
@@ -261,8 +257,9 @@ class Driver:
         replay = live.core.replay
         if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
             return settle
-        newer = replace(settle, rules=CURRENT.number)
-        return settle if self._port.refusal(newer.encode()) else newer
+        return (
+            replace(settle, rules=CURRENT.number) if self._port.supports("settle.rules") else settle
+        )
 
     def _begin(self, live: CachedRun, wait: ComputeWait) -> None:
         path = wait.path
@@ -273,7 +270,8 @@ class Driver:
         pulse = Pulse(self._attempts.clock, wait.last_heartbeat)
         pulse.results = NodeResults(live, wait, self._loader, self._attempts)
         context = live.core.context(wait, pulse)
-        context.memory.refusal = self._port.refusal(_A_PART) or context.memory.refusal
+        if not self._port.supports("event:part"):
+            context.memory.refusal = Unavailable(upgrade_required(first_format("event:part")))
         permit = live.permits.get(path)
         live.attempts[path] = self._attempts.start(
             wait.effect,
@@ -497,9 +495,8 @@ class Driver:
                 core.leaving = False
                 self._soon(live, "")
 
-        command = HandOver(core.run.id, epoch, why, to, lacks, cut, cut and planned)
-        if command.planned and self._port.refusal(command.encode()):
-            command = replace(command, planned=False)
+        planned = planned and cut and self._port.supports("handover.planned")
+        command = HandOver(core.run.id, epoch, why, to, lacks, cut, planned)
         self._port.submit(command.encode(), tell)
 
     def migrate(self, live: CachedRun, definition: Definition, index: Index) -> Future[None]:

@@ -957,9 +957,9 @@ class Executor:
             self._driver.hand_over(live, home_of(live.id, up), "its node leaves", planned=True)
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
             incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
-            command = TakeOver(self._node, up, ASLEEP_PER_TICK, True, incarnation)
-            if self._port.refusal(command.encode()):
-                command = TakeOver(self._node, up, ASLEEP_PER_TICK)
+            command = TakeOver(self._node, up, ASLEEP_PER_TICK)
+            if self._port.supports("takeover.incarnation"):
+                command = TakeOver(self._node, up, ASLEEP_PER_TICK, True, incarnation)
             self._port.submit(command.encode(), lambda _answer: None)
 
 

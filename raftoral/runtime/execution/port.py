@@ -51,8 +51,8 @@ class Port(Protocol):
         """Return whether the group has applied that this node is up since its last start."""
         ...
 
-    def refusal(self, command: bytes) -> RaftoralError | None:
-        """Return why a command cannot be proposed before an upgrade has ended; None if it can."""
+    def supports(self, feature: str) -> bool:
+        """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
         ...
 
     def sealer(self) -> Sealer:

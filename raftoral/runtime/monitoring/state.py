@@ -11,7 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.errors import RaftoralError
-from raftoral.formats import NEEDS
+from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import encryption_keys, management, planner, queues, runs
 from raftoral.machines.commands import MoveMember
@@ -228,7 +228,7 @@ def waiting_for(engine: Observed) -> str:
 
 def _plan(engine: Observed, reader: Reader) -> str:
     """Return what the planner would do next, given what this node knows."""
-    if management.cluster_format(reader) < NEEDS[MoveMember.tag]:
+    if not supports(management.cluster_format(reader), MoveMember.tag):
         return "nothing moves before the end of the upgrade; see `raftoral upgrade`"
     stay = management.staying(reader)
     host, me = engine.host, engine.node

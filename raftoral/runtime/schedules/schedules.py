@@ -26,9 +26,8 @@ from raftoral.errors import (
     UnknownSchedule,
     UsageError,
 )
-from raftoral.formats import NEEDS, OLDEST
 from raftoral.ids import Index, Millis
-from raftoral.machines import management, runs, scheduled_runs, schedules
+from raftoral.machines import runs, scheduled_runs, schedules
 from raftoral.machines.commands import (
     Backfill,
     DropSchedule,
@@ -122,7 +121,7 @@ class Schedules:
         found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
         views = [await self._opened(view) for view in chain.from_iterable(found)]
         views.sort(key=lambda view: view.id)
-        if management.cluster_format(self._routing.topology) == OLDEST:
+        if not self._routing.supports("schedule_recent"):
             return views
         return [replace(view, recent=await self._recent(view.id)) for view in views]
 
@@ -193,7 +192,7 @@ class Schedules:
 
     def _tracks(self, spec: SpecView) -> bool:
         """Return whether a schedule has to know all its live runs, and its group can."""
-        is_upgraded = management.cluster_format(self._routing.topology) >= NEEDS["reportend"]
+        is_upgraded = self._routing.supports("reportend")
         return is_upgraded and spec.overlap != schedules.ALLOW
 
     async def _live(self, schedule: str) -> list[str]:

@@ -14,7 +14,6 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
-from raftoral.formats import OLDEST
 from raftoral.ids import RunId
 from raftoral.machines import counters, listing, management, queued_runs, queues, runs
 from raftoral.machines.commands import CountRuns
@@ -70,7 +69,7 @@ class Counts:
                 for at, number, _ in (await self._stands())[0]
             ]
         elif {*by} <= {"status", "workflow", "version"}:
-            is_kept = not where and management.cluster_format(self._routing.topology) > OLDEST
+            is_kept = not where and self._routing.supports("count")
             stored = self._of_all("run.count", self.of_groups) if is_kept else self._listed(where)
             rows = [(status, name, "", v, 0, number) for status, name, v, number in await stored]
         else:
@@ -148,7 +147,7 @@ class Counts:
         found: Counter[tuple[str, str, int]] = Counter()
         for group in groups:
             self._routing.check_here([group])
-            if management.cluster_format(self._routing.topology) == OLDEST:
+            if not self._routing.supports("count"):
                 by_status = listing.counts(self._routing.state(group)).runs
                 found.update({(status, "", 0): number for status, number in by_status.items()})
             else:

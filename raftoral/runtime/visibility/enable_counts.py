@@ -5,8 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftoral.formats import OLDEST
-from raftoral.machines import audit, management
+from raftoral.machines import audit
 from raftoral.machines.commands import CountRuns, KeepOwners, Many
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ class CountEnabler:
 
     def tick(self) -> None:
         """Propose it. A new group is empty, so it has counted all its runs at once."""
-        if not self._due or management.cluster_format(self._routing.topology) == OLDEST:
+        if not self._due or not self._routing.supports("count"):
             return
         command = Many([KeepOwners().encode(), CountRuns(100).encode()]).encode()
         due, self._due = self._due, set()

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import pack_message
 from raftoral.errors import InvalidInput, UsageError
-from raftoral.formats import OLDEST
 from raftoral.ids import Millis, RunId
-from raftoral.machines import listing, management
+from raftoral.machines import listing
 from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
@@ -212,8 +211,8 @@ class Listing:
 
 
 def check_upgraded(routing: Routing, what: str) -> None:
-    """Raise `UsageError` while nodes of the release before, which do not know ``what``, may be in the cluster."""
-    if management.cluster_format(routing.topology) == OLDEST:
+    """Raise `UsageError` while nodes of release 0.2, which do not know ``what``, may be in the cluster."""
+    if not routing.supports("filters"):
         raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
 
 
@@ -233,7 +232,7 @@ def _place(view: RunView) -> Place:
 
 
 def _plain(wanted: Filter) -> Value:
-    """Nodes of the release before know no ``where``."""
+    """Return a filter as a map, without an empty ``where``: release 0.2 does not know that field."""
     return {
         name: getattr(wanted, name) for name in Filter.__slots__ if name != "where" or wanted.where
     }

@@ -13,14 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import unpack
 from raftoral.errors import CodecFailed, NoMajority, ResultExpired, Unavailable, UnknownRun
-from raftoral.formats import OLDEST
 from raftoral.ids import GroupId, Position
 from raftoral.machines import (
     audit,
     counters,
     keyspace,
     mail,
-    management,
     purged_runs,
     queued_runs,
     runs,
@@ -141,7 +139,7 @@ class Lookup:
         return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
-        newest = management.cluster_format(self._routing.topology) >= 3
+        newest = self._routing.supports("attempt_details")
         return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
 
     def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
@@ -304,8 +302,8 @@ class Lookup:
         """Return a view with why the run is where it is; if it is to be ``whole``, with owners and actions too."""
         if run.status == runs.COMPLETED and not whole:
             return view
-        if management.cluster_format(self._routing.topology) == OLDEST:
-            return view  # A node of the release before could not read it.
+        if not self._routing.supports("run_actors"):
+            return view  # A node of release 0.2 could not read it.
         group = GroupId(view.group)
         state = self._routing.state(group)
         return replace(

@@ -19,7 +19,6 @@ from raftoral.errors import (
     UnknownDefinition,
     UnknownRun,
 )
-from raftoral.formats import NEWEST
 from raftoral.ids import GroupId, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, execution, management, outbox, runs
@@ -76,11 +75,14 @@ class World:
         self.count = groups
         self.knows_groups = True
         self.topology = MemoryKeyValue()
-        self.topology.put(management.FORMAT, bytes([NEWEST]))
         self.down: set[int] = set()
         self.logs = {GroupId(n): Group(n, groups) for n in range(1, groups + 1)}
         self.leaders = {group: self._leader(group) for group in self.logs}
         self._late: set[asyncio.Task[None]] = set()
+
+    def supports(self, _feature: str) -> bool:
+        """All nodes have the newest format."""
+        return True
 
     def _leader(self, group: GroupId) -> Outboxes:
         leader = Outboxes(cast("Routing", self), cast("Starts", self), cast("Lookup", self))
