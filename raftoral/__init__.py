@@ -97,7 +97,7 @@ if TYPE_CHECKING:
     Restart = ContinueAsNew
     Start = StartWorkflow
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "RESULT",

@@ -14,10 +14,10 @@ from __future__ import annotations
 from typing import Final
 
 OLDEST: Final = 1
-NEWEST: Final = 3
+NEWEST: Final = 4
 """The newest format that this release reads, in logs and in data folders."""
 
-RELEASES: Final = {1: "0.2", 2: "0.3", 3: "0.4"}
+RELEASES: Final = {1: "0.2", 2: "0.3", 3: "0.4", 4: "0.5"}
 """The first release that reads each format."""
 
 MIGRATED_TO: Final = 3
