@@ -1,4 +1,4 @@
-"""Two releases in one cluster: the one before this, from the history of the repository, and this one."""
+"""Two releases in one cluster: this one, and an earlier one from the repository's history."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import tarfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
+from urllib.parse import quote
 
 import httpx
 import pytest
@@ -26,27 +28,40 @@ from raftoral.machines import management
 from raftoral.runtime.cluster.releases import Release
 from tests.bench import app
 from tests.bench.processes import Cluster, Member, free_port
+from tests.waiting import until, until_async
 
 if TYPE_CHECKING:
     from types import TracebackType
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-BEFORE = "de5885096ac063b2b33c14b701f403faa1aab007"
-"""The last revision of release 0.2."""
+EARLIER = {
+    1: "de5885096ac063b2b33c14b701f403faa1aab007",
+    2: "fb21dc366f0eaf1f093e64e74963256c457186ec",
+    3: "f486139a2cb7e365a2eb417b04be82f8bdded3ae",
+}
+"""The released commit of each earlier format."""
+
+FAMILY = """
+workflow child version 1 () { signal never()  await never }
+workflow parent version 1 () -> string {
+    signal finish()
+    start id = child() close cancel
+    await finish
+    return id
+}
+"""
 
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.fixture
-def before(tmp_path: Path) -> dict[str, str]:
-    """Return the environment in which a process runs the release before this one."""
-    command = ["git", "-C", str(ROOT), "archive", BEFORE, "raftoral", "grammar", "workflows"]
+def _environment(commit: str, folder: Path) -> dict[str, str]:
+    """Unpack a commit into ``folder``, and return the environment in which a process runs it."""
+    command = ["git", "-C", str(ROOT), "archive", commit, "raftoral", "grammar", "workflows"]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"revision {BEFORE[:7]} is not here: this is no clone with the whole history")
-    folder = tmp_path / "before"
+        pytest.skip(f"commit {commit[:7]} is missing: this clone lacks the full history")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
     # Safe: what is in the working folder of the process would come first otherwise.
@@ -117,76 +132,120 @@ def _upgrade(member: Member, *arguments: str) -> subprocess.CompletedProcess[str
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
+    """Through every node: close children, send requests that are refused, and read runs of all groups."""
+    members = cluster.members
+    cluster.post(members[0], "/v1/definitions", {"source": FAMILY})
+    for number in range(16):
+        member, run = members[number % len(members)], f"/v1/runs/p-{number}"
+        cluster.post(member, "/v1/runs", {"name": "parent", "id": f"p-{number}"})
+        cluster.post(member, f"{run}/pause", {"request": "a"})
+        cluster.post(member, f"{run}/resume", {"request": "b"})
+        refused = [cluster.client.post(f"{member.url}{run}/retry", json={})]
+        if old_format > OLDEST:
+            body = {"step": "none", "request": "c"}
+            refused.append(cluster.client.post(f"{member.url}{run}/skip", json=body))
+        cluster.post(member, f"{run}/signals/finish", {})
+        child = cluster.get(member, f"{run}?wait_ms=10000")["result"]
+        for action in ("pause", "resume", "cancel", "terminate"):
+            body = {"request": f"late-{action}"}
+            refused.append(cluster.client.post(f"{member.url}{run}/{action}", json=body))
+        assert all(each.status_code < 500 for each in refused), [each.text for each in refused]
+        assert sum(each.is_error for each in refused) >= 3
+        shown = f"/v1/runs/{quote(child, safe='')}"
+        until(lambda: cluster.client.get(member.url + shown).json().get("status") == "cancelled")  # noqa: B023
+        for reader in members:
+            assert cluster.get(reader, shown)["status"] == "cancelled"
+            assert cluster.get(reader, f"{run}/history")["events"]
+    schedule = {"name": "child", "when": "0 3 1 1 *"}
+    cluster.client.put(f"{members[0].url}/v1/schedules/yearly", json=schedule).raise_for_status()
+    for reader in members:
+        assert len(cluster.get(reader, "/v1/runs?name=parent")["runs"]) == 16
+        assert cluster.get(reader, "/v1/schedules/yearly")["id"] == "yearly"
+        assert len(cluster.get(reader, "/v1/schedules")["schedules"]) == 1
+        for path in ("counts?by=status", "counts?by=step", "attention", "queues"):
+            if old_format > OLDEST:
+                cluster.get(reader, f"/v1/{path}")
+
+
 @pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("old_format", EARLIER, ids=lambda number: RELEASES[number])
 def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_finished(
-    tmp_path: Path, before: dict[str, str]
+    tmp_path: Path, old_format: int
 ) -> None:
-    """No run is lost, no state differs, and what is new waits until no node can go back."""
-    this: dict[str, str] = {}
-    cluster = Cluster(tmp_path, environment=before)
-    first, second, third = cluster.members
-    third.environment = this  # A new node joins an old cluster, and gets its snapshots.
+    """No run is lost, replicas stay identical, and a node can be rolled back until `--finish`.
+
+    With four nodes, each group is missing from one of them, so reads cross between releases.
+    """
+    old, new = _environment(EARLIER[old_format], tmp_path / "release"), {}
+    cluster = Cluster(tmp_path, size=4, environment=old)
+    first, second, third, fourth = cluster.members
+    third.environment = new  # It joins an old cluster, and installs its snapshots.
     with cluster, Load(cluster) as load:
-        _replace(cluster, second, this, "--zone", "b", kill=True)
+        _replace(cluster, second, new, "--zone", "b", kill=True)
+        cluster.wait_full()
+        _use_mixed_cluster(cluster, old_format)  # Each group has members of both releases.
         refused = _upgrade(second, "--finish")
         assert (refused.returncode, "node 1 (node-1) runs" in refused.stderr) == (2, True), refused
-        said = _upgrade(second)
-        assert "node 1 (node-1) runs release before 0.3: stop it, install" in said.stdout, said
-        _replace(cluster, first, this, "--zone", "a")
-        # All have the new release now, and one goes back.
-        _replace(cluster, third, before)
-        _replace(cluster, third, this, "--zone", "c")
-        view = cluster.get(first, "/v1/status")
-        assert view["format"] == OLDEST
-        assert [node["zone"] for node in view["nodes"]] == ["", "", ""]
-        said = _upgrade(third, "--finish")
-        assert (said.returncode, "nothing is left to do" in said.stdout) == (0, True), said
-        until = time.monotonic() + 10
-        while [node["zone"] for node in cluster.get(first, "/v1/nodes")["nodes"]] != [*"abc"]:
-            assert time.monotonic() < until
-            time.sleep(0.05)
-        # The release before does not open the folder any more, and says so.
+        release = "before 0.3" if old_format == OLDEST else f"{RELEASES[old_format]}.0"
+        shown = _upgrade(second)
+        assert f"node 1 (node-1) runs release {release}: stop it, install" in shown.stdout, shown
+        _replace(cluster, first, new, "--zone", "a")
+        _replace(cluster, fourth, new, "--zone", "d")
+        # All nodes run the new release, and one is rolled back.
+        _replace(cluster, third, old)
+        _replace(cluster, third, new, "--zone", "c")
+        assert cluster.get(first, "/v1/status")["format"] == old_format
+        if old_format == OLDEST:
+            assert _zones(cluster) == ""
+        cluster.wait_full()
+        shown = _upgrade(third, "--finish")
+        assert (shown.returncode, "nothing is left to do" in shown.stdout) == (0, True), shown
+        until(lambda: _zones(cluster) == "abcd")
         third.stop()
-        third.environment, third.arguments = before, ()
+        third.environment, third.arguments = old, ()
         third.start()
         assert third.process is not None
         assert third.process.wait(20) == 2
-        assert (
-            f"has format {NEWEST}, this version of Raftoral reads format 1" in third.log.read_text()
-        )
+        assert f"has format {NEWEST}, " in third.log.read_text()
         load.wait(5)
     assert load.results == [45 + number for number in range(len(load.results))]
-    asyncio.run(_compared(cluster))
+    asyncio.run(_compare_replicas(cluster))
 
 
-async def _compared(cluster: Cluster) -> None:
-    """Open the folders of all nodes once more, and compare their states."""
+def _zones(cluster: Cluster) -> str:
+    nodes = cluster.get(cluster.members[0], "/v1/nodes")["nodes"]
+    return "".join(sorted(node["zone"] for node in nodes))
+
+
+async def _compare_replicas(cluster: Cluster) -> None:
+    """Reopen all data folders, and compare the digests of each group's members."""
     nodes = [
         Node(app.registry, data=member.folder / f"node-{member.number}", listen=member.listen)
         for member in cluster.members
     ]
     await asyncio.gather(*(node.start() for node in nodes))
     try:
-        async with asyncio.timeout(20):
-            for group in (MANAGEMENT, GroupId(1)):
-                while await _compare(nodes, group) < len(nodes):  # noqa: ASYNC110  # it has no event
-                    await asyncio.sleep(0.1)
+        for group in (await nodes[0].status()).groups:
+            await until_async(partial(_are_all_compared, nodes, GroupId(group.id)))
         for node in nodes:
             warnings = (await node.status()).warnings
-            assert "state_differs" not in [each.code for each in warnings]
+            assert not [each for each in warnings if each.code == "state_differs"]
     finally:
         for node in nodes:
             await node.stop()
 
 
-async def _compare(nodes: list[Node], group: GroupId) -> int:
-    """Have the leader of a group compare its members; return how many it could compare."""
+async def _are_all_compared(nodes: list[Node], group: GroupId) -> bool:
+    """Make the group's leader compare its members; return whether all of them took part."""
     for node in nodes:
         engine = node._engine
         assert engine is not None
-        if engine.host.groups[group].reigns:
-            return await node._call(engine.services.comparing.compare(group))
-    return 0
+        if group in engine.host.reigning:
+            compared = await node._call(engine.services.comparing.compare(group))
+            return compared >= (len(nodes) if group == MANAGEMENT else 3)
+    return False
 
 
 def test_a_node_that_cannot_read_a_command_stops_and_names_the_release_that_can() -> None:
@@ -266,7 +325,7 @@ def test_forms_of_format_3_wait_for_its_upgrade(monkeypatch: pytest.MonkeyPatch)
 def test_new_forms_of_the_language_wait_for_the_end_of_the_upgrade(
     form: str, body: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The release before would call the program damaged. The rest of the file is not deployed either."""
+    """Release 0.2 would call the program damaged. The rest of the file is not deployed either."""
     old = "activity a.b()  workflow old version 1 () { compute a.b() }"
     both = f"{old}  workflow new version 1 () {{ {body} }}"
 
