@@ -229,14 +229,27 @@ def test_strangers_reach_open_methods_only(sort: str) -> None:
 
 @both
 def test_peers_that_left_are_cut_off(sort: str) -> None:
-    """A node that is no peer any more is hung up on, and a returning one connects again."""
+    """The connection to a former peer is closed, and a returning peer connects again.
+
+    The former peer redials immediately. If both dials cross, the lower id's connection is replaced,
+    so the number of connections is not fixed; each one that ends is reported once.
+    """
 
     async def test(cluster: Cluster) -> None:
         one, two = await cluster.pair()
         two.transport.set_peers({})
         await until(lambda: one.downs == [TWO] and two.downs == [ONE])
         introduce(one, two)
-        await until(lambda: one.ups == [TWO, TWO] and two.ups == [ONE, ONE])
+        frame = Frame(Kind.PROPOSE, GroupId(1), [1, b"x"])
+
+        def delivers() -> bool:
+            for sender, receiver in ((one, TWO), (two, ONE)):
+                sender.transport.send(receiver, frame)
+                sender.transport.flush()
+            connected = all(len(each.ups) == len(each.downs) + 1 for each in (one, two))
+            return connected and (TWO, frame) in one.frames and (ONE, frame) in two.frames
+
+        await until(delivers)
 
     on(sort, test)
 
