@@ -33,7 +33,7 @@ demo: $(STAMP)   ## three processes, sixty runs, one killed owner, everything ve
 demo-agent: $(STAMP) ## three processes, an agent with parallel tools, its owner killed: nothing is paid twice
 	@$(BIN)/python -m raftoral demo --agent
 
-# Compiled modules stay on disk, so the many processes that tests start begin in half the time.
+# Compiled modules stay on disk, so the many processes that tests start need half the time for it.
 test: check      ## format, lint, types, imports and the tests (under 10 minutes on 2 cores)
 	$(TEST) -m "not long"
 
@@ -59,7 +59,7 @@ docs: $(STAMP)   ## the documentation as a site, in build/site
 docs-check: $(STAMP) ## run the code blocks of README and docs/ (it needs the ports 7400 to 7483)
 	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.docs.check
 
-pythons: $(STAMP) ## the quick tests under every supported Python here, and a run that goes on under the next
+pythons: $(STAMP) ## the quick tests under every supported Python here, and a run that continues under the next
 	@$(BIN)/python -m tests.pythons -n $(JOBS)
 
 lowest: $(STAMP) ## the quick tests with each dependency at its lower bound; TESTS=tests/api selects some
@@ -76,7 +76,7 @@ bench-backup: $(STAMP) ## backup and restore of 200 MB and of 2 GB: time and pea
 conformance: $(STAMP) ## requirements for durable execution that others wrote: make conformance LANG=rwf CORPORA=DIR
 	@$(BIN)/python -m tests.conformance $(CORPORA) $(if $(filter command,$(origin LANG)),--lang $(LANG))
 
-corpora: $(STAMP) ## what others wrote to test systems like this one
+corpora: $(STAMP) ## other projects' test data for systems like this one
 	@RAFTORAL_CORPORA=$(CORPORA) $(BIN)/python -m tests.corpora
 
 sim: $(STAMP)    ## one simulated cluster: make sim SEED=7 TRACE=steps.ndjson; NODES=50: how groups are spread
@@ -88,7 +88,7 @@ mutants: $(STAMP) ## planted bugs: does the simulator catch each?
 soak: $(STAMP)   ## simulated clusters for MINUTES=20; LAYER=routine, workflows or groups: whole nodes
 	@$(BIN)/python -m tests.sim --minutes $(MINUTES) $(if $(LAYER),--layer $(LAYER))
 
-mistakes: $(STAMP) ## how many typical mistakes get the report of a good teacher
+mistakes: $(STAMP) ## how many typical errors in .rwf files get the right diagnostic
 	@$(BIN)/python -m tests.lang.mistakes
 
 vscode:          ## pack the extension for VS Code as build/raftoral.vsix (needs npm)
@@ -96,7 +96,7 @@ vscode:          ## pack the extension for VS Code as build/raftoral.vsix (needs
 	rm -rf build/vscode && mkdir -p build && cp -r grammar/editors/vscode build/ && cp LICENSE build/vscode/
 	cd build/vscode && npm install --silent --ignore-scripts && npx vsce package --allow-missing-repository --out ../raftoral.vsix
 
-fuzz: $(STAMP)   ## programs of the language by chance: make fuzz MINUTES=10; LAYER=runs: whole runs
+fuzz: $(STAMP)   ## random .rwf programs: make fuzz MINUTES=10; LAYER=runs: whole runs
 	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs,tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 fuzz-api: $(STAMP) ## three minutes of requests that schemathesis makes from /openapi.json
