@@ -134,7 +134,7 @@ def _upgrade(member: Member, *arguments: str) -> subprocess.CompletedProcess[str
 
 def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
     """Through every node: close children, send requests that are refused, and read runs of all groups."""
-    members = cluster.members
+    members, reasons = cluster.members, set()
     cluster.post(members[0], "/v1/definitions", {"source": FAMILY})
     for number in range(16):
         member, run = members[number % len(members)], f"/v1/runs/p-{number}"
@@ -155,8 +155,10 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
         shown = f"/v1/runs/{quote(child, safe='')}"
         until(lambda: cluster.client.get(member.url + shown).json().get("status") == "cancelled")  # noqa: B023
         for reader in members:
-            assert cluster.get(reader, shown)["status"] == "cancelled"
+            reasons.add(cluster.get(reader, shown)["error"]["message"])
             assert cluster.get(reader, f"{run}/history")["events"]
+    # This text is in a group's state only until it is delivered, so the final digests miss it.
+    assert reasons == {"its parent ended, or waits for it no longer"}
     schedule = {"name": "child", "when": "0 3 1 1 *"}
     cluster.client.put(f"{members[0].url}/v1/schedules/yearly", json=schedule).raise_for_status()
     for reader in members:
