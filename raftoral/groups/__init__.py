@@ -1,1 +1,1 @@
-"""Many Raft groups in one process: the loop that drives them, proposals, snapshots, clocks."""
+"""Multi-Raft: run many Raft groups in one process, with their proposals, snapshots and clocks."""

@@ -1,9 +1,10 @@
-"""What time it is: on the machine, in a group, and on the other nodes.
+"""The system clock, each group's clock, and the tracking of peers' wall clocks.
 
-Owns the stamps of a group's entries and what is known of the peers' wall clocks. The rules it
-keeps: a group's time never goes back and never stands still; it follows the median of the nodes'
-wall clocks, and runs at half speed while it is ahead of that median; when the median jumps forward by
-more than a minute, the group follows only after the median has stayed there for a minute.
+A leader timestamps its entries with the group's clock, which has these properties:
+
+- It never goes backwards and never stops.
+- It follows the median of the nodes' wall clocks, and runs at half speed while it is ahead of that median.
+- If the median jumps forward by more than a minute, it follows only after the jump has lasted for a minute.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 JUMP_MS: Final = 60_000
-"""How far the median may jump forward until it has to stay there for a while,"""
+"""A forward jump of the median by more than this must last for `KEPT_S` before it is followed."""
 
 KEPT_S: Final = 60.0
-"""and for how long; the clock of a node that is silent counts for as long."""
+"""How long a jump must last, and how long a silent node's clock still counts towards the median."""
 
 
 class Clock(Protocol):
-    """Where time comes from."""
+    """A source of monotonic time and wall-clock time."""
 
     def monotonic(self) -> float:
-        """Return seconds from some moment on, never going back."""
+        """Return seconds since an arbitrary point. The value never decreases."""
         ...
 
     def wall(self) -> Millis:
-        """Return the machine's idea of the time."""
+        """Return the wall-clock time."""
         ...
 
 
@@ -43,12 +44,12 @@ class SystemClock:
     monotonic = staticmethod(time.monotonic)
 
     def wall(self) -> Millis:
-        """Return the milliseconds of the wall clock."""
+        """Return the wall-clock time in milliseconds since the Unix epoch."""
         return Millis(time.time_ns() // 1_000_000)
 
 
 class GroupClock:
-    """The clock of one group, as this member can best tell; a leader stamps its entries with it."""
+    """This member's estimate of a group's time. The leader timestamps its entries with it."""
 
     def __init__(
         self,
@@ -56,7 +57,7 @@ class GroupClock:
         median: Callable[[float, float], float],
         applied: Millis,
     ) -> None:
-        """``applied`` is the last stamp that the machine has; for ``median`` see `PeerClocks`."""
+        """``applied`` is the timestamp of the last applied entry. For ``median``, see `PeerClocks.median`."""
         self.applied = applied
         self._monotonic = monotonic
         self._median = median
@@ -66,7 +67,7 @@ class GroupClock:
         self._since = monotonic()
 
     def now(self) -> Millis:
-        """Return the group's time; as leader, the stamp for an entry proposed now."""
+        """Return the group's time. On the leader, this is the timestamp for an entry proposed now."""
         now = self._monotonic()
         least = self._known + (now - self._since) * 500
         time = max(least, self._median(now, least))
@@ -75,16 +76,16 @@ class GroupClock:
         return Millis(int(time))
 
     def lead(self) -> None:
-        """Begin to stamp: from now on the time that this clock shows never goes back."""
+        """Switch to leader mode, in which `now` never goes backwards."""
         self._leads = True
 
     def follow(self) -> None:
-        """Stamp no more; stamps that were never committed do not count."""
+        """Switch to follower mode, discarding timestamps that were never committed."""
         self._leads = False
         self._known, self._since = self.applied, self._monotonic()
 
     def observe(self, stamp: Millis) -> None:
-        """Note that the machine has applied up to ``stamp``."""
+        """Record that an entry with timestamp ``stamp`` was applied."""
         self.applied = stamp
         if stamp <= self._known:
             return
@@ -94,10 +95,10 @@ class GroupClock:
 
 
 class PeerClocks:
-    """When each peer was heard last, what its wall clock says, and the median of all of them.
+    """Tracks each peer's last contact and wall clock, and the median of all the clocks.
 
-    Wall clocks are kept as their distance from our monotonic clock, in milliseconds. So a reading
-    stays right while its node is silent, and when our own wall clock is set.
+    Wall clocks are stored as offsets from our monotonic clock, in milliseconds. A reading therefore stays valid
+    while its node is silent, and when our own wall clock is adjusted.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -108,25 +109,25 @@ class PeerClocks:
         self._own = clock.wall() - clock.monotonic() * 1_000
         self._median = self._own
         self._steady = self._own
-        """The median without a jump that is not a minute old."""
+        """The median, ignoring any jump that is less than a minute old."""
         self._jump: tuple[float, float] | None = None
-        """Since when the median is that far ahead, and the least that it was since."""
+        """The start time of the current jump, and the lowest median since then."""
 
     def heard(self, node: NodeId) -> None:
-        """Note that something came from ``node``."""
+        """Record that a message was received from ``node``."""
         self._heard[node] = self._monotonic()
 
     def told(self, node: NodeId, wall: Millis) -> None:
-        """Note what ``node`` says the time is."""
+        """Record the wall-clock time that ``node`` reported."""
         self._walls[node] = wall - self._monotonic() * 1_000
 
     def seconds_since(self, node: NodeId) -> float:
-        """Return how long ``node`` has been silent; infinite if it was never heard."""
+        """Return the seconds since the last message from ``node``, or infinity if there was none."""
         heard = self._heard.get(node)
         return math.inf if heard is None else self._monotonic() - heard
 
     def look(self) -> None:
-        """Take the median anew, our own clock among them; call it on each beat."""
+        """Recompute the median, including our own clock. Call this on every heartbeat."""
         now = self._monotonic()
         for node in [each for each in self._walls if self.seconds_since(each) > KEPT_S]:
             del self._walls[node]
@@ -141,9 +142,9 @@ class PeerClocks:
             self._steady, self._jump = self._jump[1], None
 
     def median(self, now: float, least: float) -> float:
-        """Return what a group's time should be at ``now``, in monotonic seconds.
+        """Return the target time for a group at the monotonic time ``now``, which is in seconds.
 
-        ``least`` is what it is at least: only from there on, a jump is a jump.
+        ``least`` is a lower bound on the group's time. Jumps are measured from it.
         """
         median = now * 1_000 + self._median
         return median if median - least <= JUMP_MS else now * 1_000 + self._steady
@@ -153,9 +154,10 @@ class PeerClocks:
         return {node: round(wall - self._own) for node, wall in self._walls.items()}
 
     def off_by(self, node: NodeId | None = None) -> int:
-        """Return by how many milliseconds a node's clock, or ours, is ahead of the median.
+        """Return by how many milliseconds a node's clock (by default ours) is ahead of the median.
 
-        With one peer nobody can say who is wrong: the answer is 0, as for an unknown node.
+        Returns 0 for an unknown node, and with fewer than two peers, when it is impossible to say whose clock is
+        wrong.
         """
         if len(self._walls) < 2:
             return 0

@@ -1,9 +1,13 @@
-"""One group on one node: its core, its store, its machine, and who waits for them.
+"""One Raft group on one node: its core, store, state machine and pending requests.
 
-Owns what happens to a group within one drain, in pieces that the host puts in order. Never sends,
-syncs or schedules. The rules it keeps: the machine's writes and the index they stand for are staged
-together; an entry's stamp is given by the leader when the entry is made; `on_leadership` says True
-only once everything committed before the reign is applied.
+`Group` implements the group's part of each step of a drain, and the host calls them in order. It never sends,
+syncs or schedules.
+
+Invariants:
+
+- The state machine's writes are staged together with the applied index.
+- The leader timestamps an entry when it appends it.
+- `on_leadership` reports True only after everything committed in earlier terms is applied.
 """
 
 from __future__ import annotations
@@ -42,13 +46,13 @@ _NORMAL: Final = EntryKind.NORMAL
 
 
 def stamped(data: bytes) -> tuple[Millis, bytes]:
-    """Return the stamp and the command of a log entry that is not empty."""
+    """Split the data of a non-empty log entry into its timestamp and its command."""
     return Millis(int.from_bytes(data[:_STAMP_BYTES], "big")), data[_STAMP_BYTES:]
 
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """One group as this member sees it; ``match`` is empty unless it leads."""
+    """This member's current view of a group. ``match`` is empty unless it is the leader."""
 
     group: GroupId
     leader: NodeId
@@ -64,7 +68,7 @@ class GroupView:
 
 
 class Group:
-    """RawNode, store and machine of one group id."""
+    """The `RawNode`, store and state machine of one group."""
 
     def __init__(
         self,
@@ -85,11 +89,11 @@ class Group:
         self.waiters = Waiters()
         self.clock = GroupClock(clock.monotonic, peer_clocks.median, machine.clock(store.machine))
         self.queue: list[Proposal] = []
-        """Proposals of this process since the last drain."""
+        """Local proposals made since the last drain."""
         self.askers: dict[NodeId, Index] = {}
-        """Up to which index each other node waits for what it had appended here."""
+        """For each node that forwarded proposals here, the index whose commit it is waiting for."""
         self.handed_over = -math.inf
-        """When this node last tried to give up leadership, in monotonic seconds."""
+        """When this node last tried to hand over leadership, in monotonic seconds."""
         self._held_until = -math.inf
         self._monotonic = clock.monotonic
         self._committed_term = Term(0)
@@ -97,34 +101,34 @@ class Group:
         self._reign = Term(0)
         self._reign_since = 0.0
         self.reigns = False
-        """Whether it leads and has applied all that was committed before its reign."""
+        """Whether this member is the leader and has applied everything committed in earlier terms."""
         self._bytes_since_compaction = 0
         self._outcomes: list[tuple[Waiting, Result | None]] = []
         self._events: list[Event] = []
 
     @property
     def state(self) -> Reader:
-        """What the machine has applied, to be read."""
+        """A reader for the state machine's applied state."""
         return self.store.machine
 
     @property
     def leader(self) -> NodeId:
-        """Who leads as far as is known; 0 if nobody."""
+        """The current leader, or 0 if it is unknown."""
         return self.raw.leader
 
     @property
     def is_member(self) -> bool:
-        """Whether the membership of now, as far as it is known here, names this node."""
+        """Whether this node is in the configuration that it last applied."""
         return self.raw.is_member
 
     @property
     def fellow_voters(self) -> Collection[NodeId]:
-        """Who votes in this group, if this node does."""
+        """The group's voters if this node is one of them, otherwise empty."""
         voters = self.raw.conf.voters
         return voters if self.raw.id in voters else ()
 
     def view(self) -> GroupView:
-        """Return everything at once, for people and for the layers above."""
+        """Return the current status, for monitoring and for the layers above."""
         status = self.raw.status()
         return GroupView(
             self.gid,
@@ -142,10 +146,10 @@ class Group:
 
     # -------------------------------------------------------------- proposals
     def hold(self, seconds: float) -> tuple[Index, Term]:
-        """As leader, append no proposals for ``seconds``; return index and term of the last entry.
+        """Suspend proposals for ``seconds``, and return the last index and the current term.
 
-        What is proposed here waits meanwhile, other nodes are asked to propose again. With 0 seconds it
-        goes on. Raises `NotLeader`.
+        Local proposals stay queued, and forwarded ones are rejected so that their senders retry. Pass 0 to
+        resume. Raises `NotLeader` unless this member is the leader.
         """
         if not self.raw.is_leader:
             raise NotLeader(self.leader or None)
@@ -157,7 +161,7 @@ class Group:
         return self._monotonic() < self._held_until
 
     def admit(self) -> None:
-        """As leader, append what was proposed here since the last drain."""
+        """As the leader, append the queued local proposals."""
         if self._is_held:
             return
         stamp = self.clock.now().to_bytes(_STAMP_BYTES, "big")
@@ -177,10 +181,10 @@ class Group:
     def admit_request(
         self, request: PeerRequest, waiting: Callable[[int], Waiting]
     ) -> tuple[int, Index, Term, RaftoralError | None]:
-        """Append what another node proposes, up to the first that is refused.
+        """Append the proposals that another node forwarded, stopping at the first one that is rejected.
 
-        Returns how many were taken, index and term of the first, and why the rest was not.
-        ``waiting`` makes who waits for a proposal id, if the other node wants results.
+        Returns the number appended, the index and term of the first, and the error that rejected the rest. If the
+        sender wants results, ``waiting`` is called with each proposal id to create its waiter.
         """
         first, taken = Index(0), 0
         if self._is_held:
@@ -208,14 +212,14 @@ class Group:
         return self.raw.propose_conf_change(change)
 
     def tell_askers(self) -> None:
-        """Tell those whose entries are all committed; nobody else waits for that."""
+        """Send the commit index to each node whose forwarded entries are all committed. No other node needs it yet."""
         commit = self.raw.commit
         for node in [node for node, index in self.askers.items() if index <= commit]:
             del self.askers[node]
             self.raw.tell_commit(node)
 
     def wait_for(self, index: Index, term: Term, proposal: Proposal) -> None:
-        """Let a proposal that another node appended learn what becomes of the entry."""
+        """Make a proposal that another node appended at (index, term) wait for that entry to be applied here."""
         if index <= self.store.applied:
             proposal.fail(unknown_after_snapshot())
         elif term < self._committed_term:
@@ -225,9 +229,9 @@ class Group:
 
     # -------------------------------------------------------------- the steps of a drain
     def append(self, ready: Ready) -> None:
-        """Buffer what must be stored before the answers of ``ready`` leave."""
+        """Buffer the state that must be stored before the responses of ``ready`` are sent."""
         if ready.snapshot is not None:
-            # The host imported it before the core heard of it; here it only takes effect.
+            # The host imported the snapshot before stepping it, so only in-memory state needs updating.
             index = ready.snapshot.meta.index
             assert self.store.applied == index, "a snapshot is imported before it is stepped"
             self.clock.observe(self.machine.clock(self.store.machine))
@@ -240,7 +244,7 @@ class Group:
             self.store.set_hard_state(ready.hard_state)
 
     def advance(self, ready: Ready) -> None:
-        """Do what may follow the sync, and tell the core that all of ``ready`` is done."""
+        """Do the part of ``ready`` that follows the sync, then advance the core."""
         if ready.soft_state is not None or ready.term != self._term_noted:
             self._term_noted = ready.term
             self.note_role()
@@ -251,7 +255,7 @@ class Group:
         self.raw.advance()
 
     def apply(self, committed: Sequence[Entry]) -> None:
-        """Give committed entries to the machine and stage what it wrote."""
+        """Apply committed entries to the state machine and stage its writes."""
         store, machine, txn = self.store, self.machine, self.store.machine
         take, outcomes, events = self.waiters.take, self._outcomes, self._events
         stamp, size = self.clock.applied, 0
@@ -281,7 +285,7 @@ class Group:
             self.reigns = self.raw.is_leader
 
     def _check_readable(self, index: Index, events: Sequence[Event]) -> None:
-        """Stop before anything of an entry is stored that newer nodes have applied."""
+        """Raise `ReleaseTooOld` if only a newer release can read the entry, before any of its writes is staged."""
         for event in events:
             if isinstance(event, Unreadable):
                 raise ReleaseTooOld(
@@ -290,14 +294,14 @@ class Group:
                 )
 
     def _reached(self, index: Index, term: Term) -> None:
-        """Note the last committed entry: the first of a term drops what older leaders had above."""
+        """Record the last committed entry. In a new term, drop the later proposals of older terms."""
         if term != self._committed_term:
             self._committed_term = term
             overtaken = self.waiters.take_overtaken(index, term)
             self._outcomes += [(waiting, None) for waiting in overtaken]
 
     def resolve(self) -> list[Event]:
-        """Tell everyone whose entry was applied; return what happened in the machine."""
+        """Resolve the waiters of applied entries, and return the events that the state machine emitted."""
         outcomes, self._outcomes = self._outcomes, []
         for waiting, result in outcomes:
             if result is None:
@@ -310,7 +314,7 @@ class Group:
 
     # -------------------------------------------------------------- leadership
     def note_role(self) -> None:
-        """Start or stop stamping when leadership changed."""
+        """Switch the group's clock between leader and follower mode if the role has changed."""
         raw = self.raw
         if raw.is_leader and raw.term != self._reign:
             self._reign, self.reigns = raw.term, False
@@ -321,7 +325,7 @@ class Group:
             self.clock.follow()
 
     def may_hand_over(self, now: float, config: HostConfig) -> bool:
-        """Whether it leads long enough, and no hand-over was tried lately, to give it up."""
+        """Whether this member has led for long enough, without a recent handover attempt, to hand over now."""
         return (
             self.raw.is_leader
             and self.raw.term == self._reign
@@ -330,7 +334,7 @@ class Group:
         )
 
     def successor(self, can_lead: Callable[[NodeId], bool]) -> NodeId:
-        """Return the voter heard of lately that is best prepared to take over; 0 if none is."""
+        """Return the active, eligible voter with the longest matching log, or 0 if there is none."""
         status = self.raw.status()
         others = [
             (progress.match, node)
@@ -342,9 +346,9 @@ class Group:
         ]
         return max(others)[1] if others else NOBODY
 
-    # -------------------------------------------------------------- upkeep
+    # -------------------------------------------------------------- maintenance
     def compact(self, config: HostConfig, needed: Index | None) -> None:
-        """Drop old entries if there are too many; those behind ``needed`` stay."""
+        """Compact the log if it is too long, keeping the entries after ``needed``."""
         applied = self.store.applied
         held = applied + 1 - self.store.first_index()
         kept = config.log_entries_margin
@@ -358,7 +362,7 @@ class Group:
 
     @property
     def is_idle(self) -> bool:
-        """Whether this member has applied its whole log, and has nothing under way."""
+        """Whether this member has applied its whole log and has nothing in flight."""
         return (
             self.store.applied == self.store.last_index()
             and (self.reigns or not self.raw.is_leader)
@@ -366,12 +370,12 @@ class Group:
         )
 
     def expire(self, now: float) -> None:
-        """Fail proposals whose time is up."""
+        """Fail expired proposals and drop abandoned reads."""
         self.waiters.expire(now)
         self.reads.forget_given_up()
 
     def fail_all(self, queued: RaftoralError, appended: RaftoralError) -> None:
-        """End every wait: ``queued`` for what is in no log, ``appended`` for the rest."""
+        """Fail all pending requests: appended proposals with ``appended``, the rest with ``queued``."""
         queue, self.queue = self.queue, []
         for proposal in queue:
             proposal.fail(queued)

@@ -1,12 +1,16 @@
-"""The loop: frames and ticks in, one drain in a fixed order, answers out.
+"""The driver for all Raft groups of a process: it feeds them frames and ticks, and does their I/O.
 
-Owns every group of a process and the order in which disk, wire and machines are served. Runs in
-one event loop and holds no lock. The rules it keeps, both in `Host._round`: disk before wire for
-whatever vouches for something, and one sync for all groups; and every caller gets an outcome.
+A *drain* processes the pending work of all groups in rounds. Each round writes to disk, sends messages and
+applies entries in a fixed order. The host runs in one event loop and uses no locks.
 
-Errors of a peer cost it its connection. Any other error that comes out of a step, be it the disk's,
-damaged data or a broken invariant of a machine or a callback, stops the whole host: `on_failure` is
-told, and everyone who waits gets an error.
+Invariants (see `Host._round`):
+
+- Votes and acknowledgements are sent only after the state that they promise is synced. One sync serves
+  all groups.
+- Every caller receives an outcome.
+
+A peer's error closes its connection. Any other error, such as a disk failure, corrupt data, or a broken invariant
+in a state machine or callback, stops the whole host: `on_failure` is called and all pending requests fail.
 """
 
 from __future__ import annotations
@@ -64,17 +68,19 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Transport
 
 ROUNDS_MAX: Final = 4
-"""Rounds of one drain before the sockets get their turn again."""
+"""Maximum rounds per drain, after which the event loop can serve sockets again."""
 
 OFF_BEATS: Final = 5
-"""So many beats a clock must be wrong once all have beaten: after a machine slept, what it knows of the
-others' clocks is old."""
+"""Heartbeat intervals for which our clock must be off, after all peers have had time to report theirs.
+
+After the machine has been suspended, its readings of the peers' clocks are stale.
+"""
 
 LEADERLESS_MAX: Final = 5
-"""So many election timeouts without a leader, and a node with a wrong clock stands after all."""
+"""Election timeouts without a leader after which even a node with a wrong clock campaigns."""
 
 PATIENCE_ELECTIONS: Final = 4
-"""How many election timeouts a majority may be silent until requests that need it fail."""
+"""Election timeouts for which a majority may be silent before requests that need it fail."""
 
 _NORMAL: Final = EntryKind.NORMAL
 
@@ -97,11 +103,11 @@ def _no_majority(gid: GroupId, silent: Sequence[NodeId]) -> NoMajority:
 
 
 def _ignore(*_arguments: object) -> None:
-    """Stand for a callback that nobody set."""
+    """Do nothing. The default for callbacks."""
 
 
 class Host:
-    """All groups of one node; every method is called in the node's event loop."""
+    """Drives all groups of one node. Call every method in the node's event loop."""
 
     def __init__(
         self,
@@ -112,32 +118,32 @@ class Host:
         chance: Callable[[int], int],
         config: HostConfig = HostConfig(),  # noqa: B008  # it is frozen
     ) -> None:
-        """``chance(n)`` gives 0..n-1. The transport's callbacks are taken over."""
+        """``chance(n)`` returns a random number from 0 to n - 1. The host replaces the transport's callbacks."""
         self.node = node
         self.config = config
         self.groups: dict[GroupId, Group] = {}
         self.on_applied: Callable[[GroupId, Index, list[Event]], None] = _ignore
-        """After each drain that applied: up to which index, and all that happened, in order."""
+        """Called after entries are applied, with the group, the last index and the events in order."""
         self.around_reports: AbstractContextManager[None] = nullcontext()
-        """Is entered while the groups of one round are reported, by this callback and the next two."""
+        """Entered around each round's calls of `on_applied`, `on_leadership` and `on_snapshot`."""
         self.on_leadership: Callable[[GroupId, bool], None] = _ignore
-        """True once this node leads and has applied all that was committed before; then False."""
+        """Called with True once this node leads and has applied all earlier commits, and False when that ends."""
         self.on_snapshot: Callable[[GroupId, Index], None] = _ignore
-        """The group's state was replaced by a snapshot at this index: events were skipped."""
+        """Called when a snapshot at this index has replaced the group's state, so that events were skipped."""
         self.on_peer_lost: Callable[[NodeId], None] = _ignore
-        """The connection to a peer is lost; what was on its way may be."""
+        """Called when the connection to a peer is lost, possibly along with frames in flight."""
         self.on_failure: Callable[[BaseException], None] = _ignore
-        """The host has stopped because of this; told once."""
+        """Called once, with the error that stopped the host."""
         self.members_of: Callable[[GroupId], Sequence[NodeId]] = lambda _group: ()
-        """Who has a group that is not here; set by whoever reads group 0."""
+        """Returns the members of a group that is not on this node. Set by the layer that reads group 0."""
         self.tracer_of: Callable[[GroupId], Tracer | None] = lambda _group: None
-        """Who hears the steps of a group that is added from now on."""
+        """Returns the tracer, if any, for a group that is being added."""
         self.peer_clocks = PeerClocks(clock)
         self.router = Router(node, transport)
         self.refusal: Callable[[bytes], RaftoralError | None] | None = None
-        """Why a command cannot be proposed now, if so."""
+        """Returns the error with which to refuse a command now, or None to accept it."""
         self.clock_is_off = False
-        """Whether this node's wall clock is wrong, which keeps it from leading."""
+        """Whether this node's wall clock is wrong, which prevents it from leading."""
         self.slow_syncs = 0
         """How many syncs took longer than half an election timeout."""
         self._store = store
@@ -160,52 +166,52 @@ class Host:
             first_transfer=int.from_bytes(self._nonce[:6], "big"),
         )
         self.reigning: set[GroupId] = set()
-        """The groups of which `on_leadership` has said True; for reading only."""
+        """The groups for which `on_leadership` last reported True. Read-only."""
         self.rounds = 0
-        """How many rounds had work: while it stays, no group changes."""
+        """The number of rounds so far. No group changes while it stays the same."""
         silent_s = MISSED_BEATS * config.heartbeat_ticks * config.tick_ms / 1_000
         self.sleep = Sleep(node, config.heartbeat_ticks, lambda peer: self.heard(peer) > silent_s)
         self._awake: dict[GroupId, Group] = {}
-        """The groups that get ticks."""
+        """The groups that receive ticks."""
         self._stirred: dict[GroupId, Group] = {}
-        """The groups that a drain has looked at since the last beat: they wake with the next one."""
+        """The groups that a drain has visited since the last heartbeat. They wake at the next one."""
         self._due: dict[GroupId, Group] = {}
-        """The groups that may have something to do: a drain looks at no others."""
+        """The groups that may have work. A drain visits only these."""
         self._scheduled = False
         self._news_due = False
         self._stopped: BaseException | None = None
         self._ticks = 0
         self._near: set[NodeId] = set()
-        """Who votes in a group with this node: they hear from each other at each beat."""
+        """The nodes that are voters in a group with this one. They exchange frames at every heartbeat."""
         self._beats_off = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         for peer in transport.connected():
-            self.peer_clocks.heard(peer)  # It may beat seldom, and must not be hung up on before.
+            self.peer_clocks.heard(peer)  # Its beats may be rare, so restart its silence timeout.
         transport.on_frame = self.deliver
         transport.on_read = self._on_read
         transport.on_peer_up = self._peer_up
         transport.on_peer_down = self._peer_down
 
-    # -------------------------------------------------------------- life
+    # -------------------------------------------------------------- lifecycle
     def start(self) -> None:
-        """Begin to tick by the event loop; a simulator calls `tick` itself instead."""
+        """Start ticking on the event loop. A simulator calls `tick` directly instead."""
         self._timer = asyncio.get_running_loop().call_later(
             self.config.tick_ms / 1_000, self._on_timer
         )
 
     def stop(self) -> None:
-        """Drive nothing any more; everyone who waits gets `NodeStopped`. The store stays open."""
+        """Stop all groups and fail pending requests with `NodeStopped`. The store stays open."""
         self._halt(NodeStopped("this node was stopped"))
 
     def add_group(
         self, gid: GroupId, machine: StateMachine, *, bootstrap: SnapshotMeta | None = None
     ) -> Group:
-        """Drive a group from now on, from what is stored of it; return it.
+        """Start driving a group from its stored state, and return it.
 
-        ``bootstrap`` begins a group that is not stored yet, equal on each of its first members. Its
-        index is at least 1, so that whoever joins later needs a snapshot and gets the state and the
-        membership with it.
+        ``bootstrap`` initializes a group that is not stored yet, and must be the same on all its initial members.
+        Its index must be at least 1, so that a node that joins later needs a snapshot, which gives it the state
+        and the membership.
         """
         if gid in self.groups:
             raise UsageError(f"group {gid} is here already")
@@ -242,7 +248,7 @@ class Host:
         return group
 
     def remove_group(self, gid: GroupId, *, forget: bool = False) -> None:
-        """Drive a group no more; with ``forget``, remove what is stored of it but its vote."""
+        """Stop driving a group. With ``forget``, also delete its stored state, except for its term and vote."""
         group = self.groups.pop(gid)
         for groups in (self._due, self._awake, self._stirred):
             groups.pop(gid, None)
@@ -254,17 +260,17 @@ class Host:
             self._store.drop(gid, keep_vote=True)
 
     def _the_loop(self) -> asyncio.AbstractEventLoop:
-        """Return the loop of the node; asking asyncio costs a system call each time."""
+        """Return the node's event loop. It is cached because each asyncio lookup costs a system call."""
         loop = self._loop
         if loop is None:
             loop = self._loop = asyncio.get_running_loop()
         return loop
 
-    # -------------------------------------------------------------- in: frames
+    # -------------------------------------------------------------- incoming frames
     def deliver(self, sender: NodeId, frame: Frame) -> None:
-        """Take a frame of a peer; what it leads to is done when all of the read was taken.
+        """Process a frame from a peer. The resulting work is drained after the last frame of the socket read.
 
-        Raises `PeerError` if no correct peer can have sent it.
+        Raises `PeerError` if no correct peer could have sent the frame.
         """
         if self._stopped is not None:
             return
@@ -280,7 +286,7 @@ class Host:
             self._fail(error)
 
     def _on_read(self) -> None:
-        """Drain in the turn that read, unless it would sync and more is there: one serves all."""
+        """Drain after a socket read. If that would sync and more input is waiting, defer it to share the sync."""
         if self._scheduled:
             return
         for group in self._due.values():
@@ -323,7 +329,7 @@ class Host:
         self.schedule()
 
     def _peer_down(self, node: NodeId) -> None:
-        """Nothing that was sent to it is waited for any longer; snapshots may go on later."""
+        """Stop waiting for responses from a disconnected peer. Snapshot transfers can resume later."""
         if self._stopped is not None:
             return
         self._forwarded.peer_lost(node)
@@ -332,16 +338,16 @@ class Host:
         self.on_peer_lost(node)
         self.schedule()
 
-    # -------------------------------------------------------------- in: time
+    # -------------------------------------------------------------- ticks
     def tick(self) -> None:
-        """Let one tick of time pass for every group."""
+        """Advance every group by one tick."""
         if self._stopped is not None:
             return
         try:
             self._tick()
             self.drain()
             self.router.beats = False
-            # What the machines have written since the last tick, in one batch.
+            # Flush the state machines' writes since the last tick in one batch.
             self._store.flush(sync=False)
         except BaseException as error:
             self._fail(error)
@@ -351,7 +357,7 @@ class Host:
         for group in self._awake.values():
             group.raw.tick()
             if not group.raw.leader:
-                self._due[group.gid] = group  # It may stand for election.
+                self._due[group.gid] = group  # It may have started a campaign.
         if self._ticks % self.config.heartbeat_ticks:
             return
         for peer, frame in self.sleep.frames():
@@ -360,7 +366,7 @@ class Host:
         for gid in self.sleep.overdue(self._ticks):
             if gid in self.groups:
                 active[gid] = self.groups[gid]
-        # Also those that fall asleep now: their last heartbeats are still to be sent.
+        # Include the groups that are about to sleep: their last heartbeats have not been sent yet.
         self._due.update(self._awake)
         self._awake = self.sleep.awake_among(active, self._ticks)
         self._due.update(self._awake)
@@ -382,7 +388,7 @@ class Host:
         self.tick()
 
     def _later(self, seconds: float, work: Callable[[], None]) -> None:
-        """Do a piece of work in a while, and what it leads to."""
+        """Run ``work`` after ``seconds``, then schedule a drain."""
         asyncio.get_running_loop().call_later(seconds, self._now, work)
 
     def _now(self, work: Callable[[], None]) -> None:
@@ -394,7 +400,7 @@ class Host:
             self.schedule()
 
     def _beat(self) -> None:
-        """Tell the peers our time, follow theirs, and hang up on the silent."""
+        """Send our wall clock to the peers, update the median, and disconnect silent peers."""
         beat = frame_of(Kind.BEAT, self._clock.wall())
         self._near = self.sleep.voters.union(*[each.fellow_voters for each in self._awake.values()])
         to_all = self._ticks % self.config.far_beat_ticks < self.config.heartbeat_ticks
@@ -405,13 +411,13 @@ class Host:
                 self._transport.send(node, beat)
         self.router.beats = True
         for gid in self.reigning if to_all else self.reigning.intersection(self._awake):
-            # What its time was until now does not depend on what the median is from now on.
+            # Advance the group's clock under the old median before the median changes.
             self.groups[gid].clock.now()
         self.peer_clocks.look()
         self._judge_clock()
 
     def _judge_clock(self) -> None:
-        """Lead nothing while our clock is wrong, unless nobody else can."""
+        """Give up leadership while our clock is wrong, unless a group stays without a leader."""
         off_by = self.peer_clocks.off_by()
         self._beats_off = self._beats_off + 1 if abs(off_by) > self.config.clock_off_max_ms else 0
         patience = OFF_BEATS
@@ -436,7 +442,7 @@ class Host:
 
     # -------------------------------------------------------------- the drain
     def schedule(self, group: Group | None = None) -> None:
-        """Ask for one drain, of a group or of all, after everything that this turn of the loop reads."""
+        """Schedule a drain of one group or of all, to run after this loop iteration's socket reads."""
         if group is None:
             self._due.update(self.groups)
         else:
@@ -453,13 +459,13 @@ class Host:
         self.drain()
 
     def drain(self) -> None:
-        """Do all that the cores want done, a few rounds at most, the rest soon.
+        """Process the groups' pending work for up to `ROUNDS_MAX` rounds, and schedule a drain for the rest.
 
-        A commit index that no entries carry waits for the next drain, except for peers that wait
-        for it: the callers that it answers often have the next entries by then, which carry it.
+        Sending a commit index without entries is deferred to the next drain, except to peers that are waiting for
+        it. By then the callers have often proposed more entries, whose appends carry it.
         """
         news, self._news_due = self._news_due, False
-        # What callers ask for meanwhile is done by the next round.
+        # Requests made during the drain are handled by its next round, so they need not schedule another.
         scheduled, self._scheduled = self._scheduled, True
         rounds = 0
         try:
@@ -471,7 +477,7 @@ class Host:
             self._send()
             self._transport.flush()
         except BaseException as error:
-            # Whatever it is, a drain that ends half-way leaves disk and memory apart.
+            # Whatever the error, an interrupted drain leaves disk and memory inconsistent.
             self._fail(error)
         self._scheduled = scheduled
         if self._due:
@@ -479,9 +485,9 @@ class Host:
             self._soon()
 
     def _ready(self, *, news: bool) -> list[tuple[Group, Ready]]:
-        """Take what each group wants done, what was proposed and asked here included.
+        """Submit queued proposals and reads, then collect the `Ready` of each group that has work.
 
-        Groups that have work now, or news for later, are looked at again.
+        Groups that have work or a deferred commit index stay due.
         """
         work = []
         due, self._due = self._due, {}
@@ -506,7 +512,7 @@ class Host:
         return work
 
     def _round(self, work: list[tuple[Group, Ready]]) -> None:
-        """Go once through the fixed order."""
+        """Process one `Ready` per group, in the fixed order: send, store, sync, acknowledge, apply, report."""
         self.rounds += 1
         must_sync = False
         for group, ready in work:
@@ -514,12 +520,12 @@ class Host:
             if ready.messages:
                 self._post(group, ready.messages)
         if must_sync:
-            # A leader's appends leave before its own sync: it does not count itself until `advance`.
+            # A leader sends appends before its own sync. Its own copy does not count until `advance`.
             self._send()
         for group, ready in work:
             group.append(ready)
-        # Disk before wire: votes and acknowledgements leave only once what they vouch for would
-        # survive a crash. One sync serves all groups.
+        # Send votes and acknowledgements only once the state that they promise would survive a crash.
+        # One sync serves all groups.
         if must_sync:
             self._sync()
         for group, ready in work:
@@ -542,7 +548,7 @@ class Host:
                 self._transport.send(origin, frame)
 
     def _admit(self, group: Group) -> None:
-        """Put what was proposed here to a group on its way."""
+        """Append a group's queued proposals, or forward them if this node is not the leader."""
         if group.raw.is_leader:
             group.admit()
             return
@@ -550,7 +556,7 @@ class Host:
         if group.is_member:
             self._forward(group.gid, group.leader, queue, wants_result=False)
         else:
-            # Its log may never hold what it proposes, nor know who leads.
+            # A non-member may never receive these entries, or learn who the leader is.
             self._away.setdefault(group.gid, []).extend(queue)
 
     def _post(self, group: Group, messages: list[Message]) -> None:
@@ -558,7 +564,7 @@ class Host:
             self._snapshots.begin(group, offer)
 
     def _send(self) -> None:
-        """Write what was posted. Nothing that waits for a later step may be posted yet."""
+        """Send the posted messages. Messages that must wait for the sync must not have been posted yet."""
         if self.router.has_queued:
             for gid, node in self.router.send():
                 if (group := self.groups.get(gid)) is not None:
@@ -566,9 +572,9 @@ class Host:
             self._transport.flush()
 
     def _sync(self) -> None:
-        """Make the entries and votes of all groups survive a crash; a node that is slow at it hands over.
+        """Sync the entries and votes of all groups. If the sync is slow, try to hand over leadership.
 
-        Seldom, because where all disks are slow, leaders that step aside at once commit nothing.
+        Handovers are rate-limited: if every disk is slow, leaders that step aside immediately would commit nothing.
         """
         self._store.sync_logs()
         if self._store.sync_seconds > self._slow_sync_seconds:
@@ -578,20 +584,20 @@ class Host:
                 self._try_hand_over(gid, group)
 
     def _try_hand_over(self, gid: GroupId, group: Group) -> None:
-        """Hand over a group that another node would lead better; seldom, since that may fail."""
+        """Try to hand over leadership of a group. Attempts are rate-limited, since they may fail."""
         now = self._clock.monotonic()
         if group.may_hand_over(now, self.config) and self.step_aside(gid):
             group.handed_over = now
 
     def _report(self, group: Group, ready: Ready) -> None:
-        """Answer the callers and tell the layers above what happened to a group."""
+        """Resolve a group's waiters and call the callbacks for its snapshot, leadership and events."""
         gid = group.gid
         if ready.snapshot is not None:
             self.on_snapshot(gid, ready.snapshot.meta.index)
         changed = group.reigns != (gid in self.reigning)
         if changed and not group.reigns:
             self.reigning.discard(gid)
-            self.on_leadership(gid, False)  # the callback's only meaning
+            self.on_leadership(gid, False)
         events = group.resolve()
         if ready.committed:
             self.on_applied(gid, ready.committed[-1].index, events)
@@ -601,21 +607,23 @@ class Host:
 
     # -------------------------------------------------------------- proposals
     async def propose(self, gid: GroupId, command: bytes, timeout: float) -> Result:
-        """Have a command applied and return the machine's answer, from any node.
+        """Propose a command from any node, and return the state machine's result once it is applied.
 
-        ``timeout`` is in seconds. Finding no leader is tried again until then and ends in
-        `NotLeader` or `ProposalDropped`: the command is in no log. `ProposalUnknown` says that it
-        may or may not take effect; so does `NoMajority`, which does not wait for the time limit.
-        `LimitExceeded` above 512 KiB.
+        ``timeout`` is in seconds. While no leader accepts the command, it is retried until the timeout. Raises:
+
+        - `NotLeader` or `ProposalDropped` if the command is in no log.
+        - `ProposalUnknown` if it may or may not take effect. `NoMajority` means the same, but is raised without
+          waiting for the timeout.
+        - `LimitExceeded` if it is larger than 512 KiB.
         """
         return await self._propose(gid, EntryKind.NORMAL, command, timeout)
 
     async def propose_conf_change(
         self, gid: GroupId, change: ConfChange, timeout: float = 10.0
     ) -> Result:
-        """Change a group's membership, from any node; ``["ok"]`` once it is in force.
+        """Change a group's membership from any node, and return ``["ok"]`` once the change is applied.
 
-        Raises like `propose`, and `UsageError` for a change that cannot be made.
+        Raises the same errors as `propose`, and `UsageError` for an illegal change.
         """
         return await self._propose(gid, EntryKind.CONF, change.encode(), timeout)
 
@@ -632,7 +640,7 @@ class Host:
             except (NotLeader, ProposalDropped):
                 if silent := self.missing(gid):
                     raise _no_majority(gid, silent) from None
-                # Jitter, so that those who wait for an election do not come all at once.
+                # Add jitter, so that callers waiting for an election do not all retry together.
                 wait = (pause_ms + self._chance(pause_ms)) / 1_000
                 if self._clock.monotonic() + wait >= deadline:
                     raise
@@ -642,7 +650,7 @@ class Host:
     def _submit(
         self, gid: GroupId, kind: EntryKind, payload: bytes, deadline: float
     ) -> asyncio.Future[Result]:
-        """Queue a proposal for the next drain; return its outcome."""
+        """Queue a proposal for the next drain and return a future for its outcome."""
         if self._stopped is not None:
             raise NodeStopped("this node was stopped")
         outcome: asyncio.Future[Result] = self._the_loop().create_future()
@@ -657,11 +665,11 @@ class Host:
         tell: Callable[[Result | RaftoralError], None],
         quiet: bool = False,
     ) -> None:
-        """Propose once, without a task: ``tell`` gets the machine's answer or the error.
+        """Propose a command without a task or retries. ``tell`` is called with the result or the error.
 
-        It is called within a drain, or at once if the proposal cannot be made, and must not fail.
-        Nothing is tried again: `NotLeader` and `ProposalDropped` say that it is in no log.
-        ``quiet`` says that no other node waits for it; see `RawNode.propose`.
+        The callback runs during a drain, or immediately if the command is refused, and must not raise.
+        `NotLeader` and `ProposalDropped` mean that the command is in no log. Set ``quiet`` if no other node waits
+        for the commit; see `RawNode.propose`.
         """
         if self._stopped is not None:
             tell(NodeStopped("this node was stopped"))
@@ -689,7 +697,7 @@ class Host:
     def _forward(
         self, gid: GroupId, to: NodeId, queue: list[Proposal], *, wants_result: bool
     ) -> None:
-        """Ask another node to append proposals; what cannot leave is safe to repeat."""
+        """Forward proposals to another node. Those that cannot be sent fail with the retryable `NotLeader`."""
         if to in (NOBODY, self.node):
             for proposal in queue:
                 proposal.fail(NotLeader(None))
@@ -699,7 +707,7 @@ class Host:
                 self._forwarded.not_sent(frame, NotLeader(to))
 
     def _member_of(self, gid: GroupId) -> NodeId:
-        """Return who may lead a group that is not here: the last hint, or any connected member."""
+        """Choose where to forward proposals for a remote group: the last leader hint, or any connected member."""
         connected = self._transport.connected()
         hint = self._hints.pop(gid, NOBODY)
         if hint in connected:
@@ -708,7 +716,7 @@ class Host:
         return members[self._chance(len(members))] if members else NOBODY
 
     def _on_propose(self, sender: NodeId, frame: Frame) -> None:
-        """Append what another node proposes and say at once where it stands."""
+        """Append the proposals that a peer forwarded, and respond immediately with their index and term."""
         request = request_of(frame)
         group = self.groups.get(frame.group)
         if group is None:
@@ -726,7 +734,7 @@ class Host:
         self._transport.send(sender, answer)
 
     def _on_proposed(self, sender: NodeId, frame: Frame) -> None:
-        """Wait for what was appended; learn who leads from what was not."""
+        """Handle a PROPOSED frame: a member waits for the entries, a non-member updates its leader hint."""
         group = self.groups.get(frame.group)
         is_member = group is not None and group.is_member
         appended = self._forwarded.on_proposed(sender, frame, is_member=is_member)
@@ -739,10 +747,10 @@ class Host:
 
     # -------------------------------------------------------------- reads
     async def read_barrier(self, gid: GroupId, timeout: float) -> None:
-        """Return once this member has applied all that was committed when it was called.
+        """Wait until this member has applied everything that was committed at the time of the call.
 
-        Raises `Unavailable` if the group is not here or no quorum answers within ``timeout``
-        seconds, and `NoMajority` earlier if none can.
+        Raises `Unavailable` if the group is not on this node or no quorum responds within ``timeout`` seconds.
+        Raises `NoMajority` earlier if a majority is unreachable.
         """
         deadline = self._clock.monotonic() + timeout
         while self._stopped is None:
@@ -755,8 +763,8 @@ class Host:
             rest = deadline - self._clock.monotonic()
             pause = self.config.retry_first_ms / 1_000
             try:
-                # A question may be lost with a leader; so ask again after an election's time. Not by
-                # `wait_for`, which loses a cancellation that comes together with the answer.
+                # A leader change can lose the request, so retry after an election timeout. Avoid `wait_for`,
+                # which loses a cancellation that coincides with the result.
                 async with asyncio.timeout(min(rest, self.config.election_seconds)):
                     return await answer
             except (NotLeader, TimeoutError) as error:
@@ -772,9 +780,9 @@ class Host:
 
     # -------------------------------------------------------------- leadership
     def transfer_leadership(self, gid: GroupId, to: NodeId) -> None:
-        """Ask the group's leader to hand over to ``to``; `NotLeader` if none is known.
+        """Request a transfer of the group's leadership to ``to``. Raises `NotLeader` if no leader is known.
 
-        Nothing happens if the clock of ``to`` is wrong.
+        Does nothing if the clock of ``to`` is wrong.
         """
         if self.can_lead(to):
             group = self.groups[gid]
@@ -782,13 +790,13 @@ class Host:
             self.schedule(group)
 
     def can_lead(self, node: NodeId) -> bool:
-        """Return whether the clock of ``node`` is right, as far as is known here."""
+        """Return whether the clock of ``node`` is accurate enough to lead, as far as this node knows."""
         if node == self.node:
             return not self.clock_is_off
         return abs(self.peer_clocks.off_by(node)) <= self.config.clock_off_max_ms
 
     def step_aside(self, gid: GroupId) -> bool:
-        """Hand over leadership to the best prepared voter; False without it or without one."""
+        """Hand over leadership to the most up-to-date voter. Return False if not the leader or there is none."""
         group = self.groups[gid]
         if not group.raw.is_leader or (heir := group.successor(self.can_lead)) == NOBODY:
             return False
@@ -798,17 +806,17 @@ class Host:
 
     # -------------------------------------------------------------- views
     def view(self, gid: GroupId) -> GroupView:
-        """Return one group as this member sees it; `KeyError` if it is not here."""
+        """Return this member's view of a group. Raises `KeyError` if the group is not on this node."""
         return self.groups[gid].view()
 
     def stamp_now(self, gid: GroupId) -> Millis:
-        """Return the group's time as this member can best tell."""
+        """Return this member's estimate of the group's time."""
         return self.groups[gid].clock.now()
 
     def heard(self, node: NodeId) -> float:
-        """Return for how many seconds ``node`` has been silent; infinite if it was never heard.
+        """Return the seconds since the last frame from ``node``, or infinity if there was none.
 
-        The pause between the beats of a node that votes in no group with this one does not count.
+        For a node that is not a voter in any group with this one, its longer heartbeat interval is subtracted.
         """
         silent = self.peer_clocks.seconds_since(node)
         return silent if node in self._near else max(0.0, silent - self.config.far_beat_seconds)
@@ -818,13 +826,13 @@ class Host:
         return self._transport.is_refused(node)
 
     def use_format(self, number: int) -> None:
-        """Let only releases that read a format open what this node stores; see `NodeStore`."""
+        """Raise the store's format, so that releases that cannot read it refuse to open it; see `NodeStore`."""
         self._store.use_format(number)
 
     def missing(self, gid: GroupId, seconds: float | None = None) -> list[NodeId]:
-        """Return the silent voters without whom a group can decide nothing; none while it has a leader.
+        """Return the silent voters if the group has no leader and no quorum without them, else an empty list.
 
-        ``seconds`` is how long they must have been silent; four election timeouts by default.
+        ``seconds`` is how long they must have been silent. The default is four election timeouts.
         """
         group = self.groups.get(gid)
         limit = PATIENCE_ELECTIONS * self.config.election_seconds if seconds is None else seconds
@@ -838,11 +846,11 @@ class Host:
         """Return by how many milliseconds each peer's wall clock is ahead of ours."""
         return self.peer_clocks.offsets()
 
-    # -------------------------------------------------------------- the end
+    # -------------------------------------------------------------- shutdown
     def _fail(self, error: BaseException) -> None:
-        """Stop because going on could lose or invent data; who ends the process goes on with it."""
+        """Stop the host, because continuing could lose or corrupt data. Re-raise errors that exit the process."""
         if self._stopped is None:
-            # A typed error says it all; anything else is a bug, and then the place matters.
+            # A `RaftoralError` explains itself. Anything else is a bug, so log its traceback.
             trace = None if isinstance(error, RaftoralError) else error
             log.critical("the node stops: %s", error, exc_info=trace)
             self._halt(error)

@@ -1,11 +1,12 @@
-"""Who waits for which entry, here and across nodes.
+"""Track proposals from submission to outcome, both locally and when forwarded to a leader.
 
-Owns proposals from the call until their outcome. Never appends to a log. The rules it keeps: every
-proposal ends once: with the machine's answer, with an error that says it is not in the log
-(`NotLeader`, `ProposalDropped`), or with `ProposalUnknown`; and it is never called safe to repeat
-once it may have reached a log.
+Invariants:
 
-An entry is identified by (index, term): another term at that index means that it never commits.
+- Every proposal has exactly one outcome: the state machine's result, an error that guarantees that it is in no
+  log (`NotLeader`, `ProposalDropped`), or `ProposalUnknown`.
+- A proposal that may still commit is never reported as safe to retry.
+
+An entry is identified by (index, term). If another term commits at that index, the entry never will.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
 
 COMMAND_BYTES_MAX: Final = 512 * 1024
-"""Largest command; a frame takes it with its stamp and a message around it."""
+"""The largest command. It fits in one frame along with its timestamp and the enclosing message."""
 
 _FRAME_PAYLOAD: Final = 512 * 1024
 _DROPPED: Final = b""
@@ -42,21 +43,21 @@ _TOO_LARGE: Final = b"\xc0"
 
 
 class Waiting(Protocol):
-    """Somebody who waits for the outcome of an entry."""
+    """A recipient of the outcome of a log entry."""
 
     def resolve(self, result: Result) -> None:
-        """Tell the machine's answer."""
+        """Deliver the state machine's result."""
         ...
 
     def fail(self, error: RaftoralError) -> None:
-        """Tell why there is none."""
+        """Deliver an error instead of a result."""
         ...
 
 
 class Proposal:
-    """A command of this process on its way into a log; ``tell`` gets its outcome, once.
+    """A command proposed by this process. ``tell`` is called exactly once, with its outcome.
 
-    For ``quiet`` see `raftoral.raft.node.RawNode.propose`.
+    For ``quiet``, see `raftoral.raft.node.RawNode.propose`.
     """
 
     __slots__ = ("_tell", "deadline", "kind", "payload", "quiet")
@@ -76,16 +77,16 @@ class Proposal:
         self._tell = tell
 
     def resolve(self, result: Result) -> None:
-        """Tell the machine's answer."""
+        """Deliver the state machine's result."""
         self._tell(result)
 
     def fail(self, error: RaftoralError) -> None:
-        """Tell why there is none."""
+        """Deliver an error instead of a result."""
         self._tell(error)
 
 
 def telling(outcome: asyncio.Future[Result]) -> Callable[[Result | RaftoralError], None]:
-    """Return who tells the caller that awaits ``outcome``, if it still does."""
+    """Return a callback that completes the future ``outcome``, unless it is already done."""
 
     def tell(answer: Result | RaftoralError) -> None:
         if outcome.done():
@@ -98,17 +99,17 @@ def telling(outcome: asyncio.Future[Result]) -> Callable[[Result | RaftoralError
     return tell
 
 
-# ------------------------------------------------------------------ in the own log
+# ------------------------------------------------------------------ entries in the local log
 class Waiters:
-    """Who waits for which entry of one group's own log."""
+    """The waiters for entries of one group's local log, by index."""
 
     def __init__(self) -> None:
         self._by_index: dict[Index, tuple[Term, Waiting]] = {}
 
     def add(self, index: Index, term: Term, waiting: Waiting) -> None:
-        """Let ``waiting`` learn what becomes of the entry (index, term).
+        """Register ``waiting`` for the outcome of the entry (index, term).
 
-        An older one for the same index learns that nobody knows: its entry may still be in
+        An earlier waiter for the same index fails with `ProposalUnknown`, because its entry may still be in
         another node's log.
         """
         former = self._by_index.get(index)
@@ -117,13 +118,13 @@ class Waiters:
         self._by_index[index] = (term, waiting)
 
     def take(self, index: Index) -> tuple[Term, Waiting] | None:
-        """Return and forget who waits for ``index``."""
+        """Remove and return the waiter for ``index``, with its term."""
         return self._by_index.pop(index, None)
 
     def take_overtaken(self, index: Index, term: Term) -> list[Waiting]:
-        """Return and forget who waits above ``index`` for an entry of an older term than ``term``.
+        """Remove and return the waiters for entries after ``index`` whose term is older than ``term``.
 
-        If an entry (index, term) is committed, theirs never will be: terms do not fall in a log.
+        Once (index, term) is committed, those entries never will be, because terms never decrease along a log.
         """
         overtaken = [
             waited for waited, (of, _) in self._by_index.items() if waited > index and of < term
@@ -131,18 +132,18 @@ class Waiters:
         return [self._by_index.pop(waited)[1] for waited in overtaken]
 
     def fail_through(self, index: Index, error: RaftoralError) -> None:
-        """Fail all who wait for ``index`` or less."""
+        """Fail all waiters up to and including ``index``."""
         for waited in [waited for waited in self._by_index if waited <= index]:
             self._by_index.pop(waited)[1].fail(error)
 
     def fail_all(self, error: RaftoralError) -> None:
-        """Fail everyone."""
+        """Fail all waiters."""
         waiting, self._by_index = self._by_index, {}
         for _, each in waiting.values():
             each.fail(error)
 
     def expire(self, now: float) -> None:
-        """Fail those whose time is up."""
+        """Fail the local proposals whose deadline has passed."""
         for index in [
             index
             for index, (_, waiting) in self._by_index.items()
@@ -154,9 +155,9 @@ class Waiters:
         return len(self._by_index)
 
 
-# ------------------------------------------------------------------ to another node's log
+# ------------------------------------------------------------------ proposals forwarded to a peer
 class _Sent(NamedTuple):
-    """A proposal that another node has been asked to append."""
+    """A proposal that was forwarded to another node."""
 
     proposal: Proposal
     group: GroupId
@@ -164,18 +165,18 @@ class _Sent(NamedTuple):
 
 
 class Appended(NamedTuple):
-    """A forwarded proposal that is in its leader's log; ``proposal`` waits for (index, term)."""
+    """A forwarded proposal that the leader has appended at (index, term)."""
 
     proposal: Proposal
-    index: Index  # type: ignore[assignment]  # a record, nobody searches in it
+    index: Index  # type: ignore[assignment]  # shadows tuple.index, which is never used
     term: Term
 
 
 class Forwarded:
-    """The proposals that this node sent to others, until their outcome is known here.
+    """The proposals that this node has forwarded and that await a response.
 
-    A member of the group waits for its own log once it knows index and term; who is none keeps
-    waiting for the answer of the leader.
+    Once a member of the group learns a proposal's index and term, it waits for its own log instead. A non-member
+    keeps waiting for the leader to send the result.
     """
 
     def __init__(self) -> None:
@@ -185,7 +186,7 @@ class Forwarded:
     def frames(
         self, group: GroupId, node: NodeId, proposals: Sequence[Proposal], *, wants_result: bool
     ) -> Iterator[Frame]:
-        """Yield the frames that ask ``node`` to append ``proposals``."""
+        """Register ``proposals`` as forwarded to ``node``, and yield their PROPOSE frames."""
         for batch in _batches(proposals):
             first = self._last_id + 1
             self._last_id += len(batch)
@@ -200,13 +201,13 @@ class Forwarded:
             yield Frame(Kind.PROPOSE, group, body)
 
     def not_sent(self, frame: Frame, error: RaftoralError) -> None:
-        """Fail the proposals of a PROPOSE frame that never left this node."""
+        """Fail the proposals of a PROPOSE frame that could not be sent."""
         _, _, first, payloads = frame.body
         for number in range(first, first + len(payloads)):
             self._sent.pop(number).proposal.fail(error)
 
     def on_proposed(self, sender: NodeId, frame: Frame, *, is_member: bool) -> list[Appended]:
-        """Take a leader's answer to a PROPOSE frame; return what is to be waited for here."""
+        """Process a PROPOSED frame, and return the proposals that must now wait for the local log."""
         first, taken, refused, index, term, code, leader, why = fields_of(
             frame, int, int, int, int, int, str, int, str
         )
@@ -226,7 +227,7 @@ class Forwarded:
         return appended
 
     def on_applied(self, sender: NodeId, frame: Frame) -> None:
-        """Take results that a leader sends to a node that is no member."""
+        """Process an APPLIED frame, which carries results from a leader to a non-member."""
         numbers, answers = frame.body[::2], frame.body[1::2]
         if len(numbers) != len(answers):
             raise PeerError("the peer sent an APPLIED frame that ends early")
@@ -245,35 +246,35 @@ class Forwarded:
                 sent.proposal.resolve(_record(data))
 
     def peer_lost(self, node: NodeId) -> None:
-        """Fail what was sent to ``node`` and not answered."""
+        """Fail the pending proposals that were forwarded to ``node``."""
         for number in [n for n, sent in self._sent.items() if sent.node == node]:
             self._sent.pop(number).proposal.fail(
                 _unknown(f"node {node} was lost before it answered")
             )
 
     def groups(self) -> set[GroupId]:
-        """Return the groups that something was sent for and not answered."""
+        """Return the groups that have pending proposals."""
         return {sent.group for sent in self._sent.values()}
 
     def fail_group(self, group: GroupId, error: RaftoralError) -> None:
-        """Fail what was sent for ``group`` and not answered."""
+        """Fail the pending proposals for ``group``."""
         for number in [n for n, sent in self._sent.items() if sent.group == group]:
             self._sent.pop(number).proposal.fail(error)
 
     def fail_all(self, error: RaftoralError) -> None:
-        """Fail everything."""
+        """Fail all pending proposals."""
         sent, self._sent = self._sent, {}
         for each in sent.values():
             each.proposal.fail(error)
 
     def expire(self, now: float) -> None:
-        """Fail those whose time is up."""
+        """Fail the proposals whose deadline has passed."""
         for number in [n for n, sent in self._sent.items() if sent.proposal.deadline <= now]:
             self._sent.pop(number).proposal.fail(_unknown("no answer came in time"))
 
 
 def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
-    """Cut proposals into runs of one kind that fit into a frame each."""
+    """Split proposals into batches of one kind, each small enough for a frame."""
     batch: list[Proposal] = []
     room = _FRAME_PAYLOAD
     for proposal in proposals:
@@ -286,9 +287,9 @@ def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
         yield batch
 
 
-# ------------------------------------------------------------------ for another node
+# ------------------------------------------------------------------ proposals received from a peer
 class PeerRequest(NamedTuple):
-    """What a PROPOSE frame asks for."""
+    """The contents of a PROPOSE frame."""
 
     kind: EntryKind
     wants_result: bool
@@ -297,7 +298,7 @@ class PeerRequest(NamedTuple):
 
 
 def request_of(frame: Frame) -> PeerRequest:
-    """Return what a PROPOSE frame asks for; `PeerError` if it is malformed."""
+    """Decode a PROPOSE frame. Raises `PeerError` if it is malformed."""
     kind, wants, first, payloads = fields_of(frame, int, int, int, list)
     if kind not in (EntryKind.NORMAL, EntryKind.CONF) or any(
         type(payload) is not bytes for payload in payloads
@@ -314,7 +315,7 @@ def answer_frame(
     term: Term,
     error: RaftoralError | None,
 ) -> Frame:
-    """Return the PROPOSED frame: the first ``taken`` are in the log, the rest refused."""
+    """Build a PROPOSED frame: the first ``taken`` proposals were appended, the rest rejected with ``error``."""
     code, leader, why = "", 0, ""
     if error is not None:
         code, why = error.code, str(error)
@@ -326,21 +327,21 @@ def answer_frame(
 
 
 class Answers:
-    """Results for nodes that are no members, collected per drain."""
+    """Results for non-member nodes, collected during a round and sent together."""
 
     def __init__(self) -> None:
         self.due: dict[NodeId, list[tuple[int, bytes]]] = {}
 
     def waiting(self, origin: NodeId, number: int) -> Waiting:
-        """Return who waits on behalf of proposal ``number`` of node ``origin``."""
+        """Return a waiter that queues the result of proposal ``number`` for node ``origin``."""
         return _Elsewhere(self, origin, number)
 
     def add(self, origin: NodeId, number: int, answer: bytes) -> None:
-        """Note an answer to be sent."""
+        """Queue an encoded result."""
         self.due.setdefault(origin, []).append((number, answer))
 
     def frames(self) -> Iterable[tuple[NodeId, Frame]]:
-        """Return the APPLIED frames to send now, and forget them."""
+        """Yield the queued results as APPLIED frames, and clear the queue."""
         due, self.due = self.due, {}
         for origin, answers in due.items():
             body: list[Any] = []
@@ -355,7 +356,7 @@ class Answers:
 
 
 class _Elsewhere(NamedTuple):
-    """A caller on a node that is no member of the group."""
+    """The waiter for a caller on a non-member node."""
 
     answers: Answers
     origin: NodeId
@@ -368,7 +369,7 @@ class _Elsewhere(NamedTuple):
         )
 
     def fail(self, error: RaftoralError) -> None:
-        # Anything but a certain drop is left to the caller's own time limit.
+        # Report only a definite drop. For any other error, the caller runs into its own timeout.
         if isinstance(error, ProposalDropped):
             self.answers.add(self.origin, self.number, _DROPPED)
 
@@ -379,17 +380,17 @@ def _unknown(why: str) -> ProposalUnknown:
 
 
 def dropped() -> ProposalDropped:
-    """Return the error of who waited for an entry that never commits."""
+    """Return the error for an entry that will never commit."""
     return ProposalDropped("another leader's entry took its place")
 
 
 def unknown_after_snapshot() -> ProposalUnknown:
-    """Return the error of who waited for an entry that a snapshot jumped over."""
+    """Return the error for an entry that was skipped by a snapshot."""
     return _unknown("a snapshot took the place of its entry")
 
 
 def unknown_after_removal() -> ProposalUnknown:
-    """Return the error of who waited for an entry of a group that left this node."""
+    """Return the error for an entry whose group was removed from this node."""
     return _unknown("the group was removed from this node")
 
 

@@ -1,7 +1,7 @@
-"""Who waits until this member has applied all that was committed when they asked.
+"""Read barriers: wait until this member has applied everything committed before the read.
 
-Owns the reads of one group on one member. All that ask between two drains share one question to
-the core; a lost question is asked again by whoever waits.
+All reads of a group that arrive between two drains share one ReadIndex request. If the request is lost, the
+callers retry.
 
 Source: Raft thesis, section 6.4.
 """
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 class Reads:
-    """The reads of one member, from question to answer."""
+    """The pending reads of one group on one member."""
 
     def __init__(self, nonce: bytes) -> None:
-        """``nonce`` keeps the answers to an earlier process of this node apart."""
+        """``nonce`` distinguishes our responses from those meant for an earlier process of this node."""
         self._nonce = nonce
         self._count = 0
         self.asked: list[asyncio.Future[None]] = []
@@ -33,15 +33,15 @@ class Reads:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any read has no answer yet."""
+        """Whether any read is pending."""
         return bool(self.asked or self._sent or self._indexed)
 
     def ask(self, answer: asyncio.Future[None]) -> None:
-        """Let ``answer`` be set once everything committed by now is applied."""
+        """Queue a read. ``answer`` completes once everything committed so far is applied."""
         self.asked.append(answer)
 
     def send(self, read_index: Callable[[bytes], None]) -> None:
-        """Put the collected questions, if there are any, to the core as one."""
+        """Submit the queued reads to the core as a single ReadIndex request."""
         asked, self.asked = self.asked, []
         self._count += 1
         context = self._nonce + self._count.to_bytes(8, "big")
@@ -53,14 +53,14 @@ class Reads:
             self._sent[context] = asked
 
     def answered(self, states: list[ReadState]) -> None:
-        """Take the core's answers: how far the machine must be."""
+        """Record the index that each confirmed read must wait for."""
         for index, context in states:
             waiting = self._sent.pop(context, None)
             if waiting is not None:
                 self._indexed.append((index, waiting))
 
     def applied(self, index: Index) -> None:
-        """Release those whose index the machine has reached."""
+        """Complete the reads that wait for ``index`` or an earlier one."""
         if not self._indexed:
             return
         later = []
@@ -74,7 +74,7 @@ class Reads:
         self._indexed = later
 
     def forget_given_up(self) -> None:
-        """Drop questions that nobody waits for any more."""
+        """Drop the requests whose callers have all stopped waiting."""
         for context in [
             context
             for context, waiting in self._sent.items()
@@ -83,7 +83,7 @@ class Reads:
             del self._sent[context]
 
     def fail_all(self, error: RaftoralError) -> None:
-        """Fail everyone who waits."""
+        """Fail all pending reads."""
         _fail(self.asked, error)
         for waiting in self._sent.values():
             _fail(waiting, error)

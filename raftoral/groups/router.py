@@ -1,9 +1,8 @@
-"""Messages of the cores to frames, and frames back to messages.
+"""Pack outgoing Raft messages into frames, and deliver incoming ones to their groups.
 
-Owns how Raft messages travel: all of one drain to one peer share few frames. Never decides
-anything. The rules it keeps: a message that claims to come from somebody else than its connection
-does not reach a core; a message for a group that is not here is counted and dropped, since peers
-send again what matters.
+The messages of all groups to one peer share as few frames as possible. A message whose sender does not match its
+connection never reaches a core. A message for a group that is not on this node is counted and dropped, since Raft
+retransmits whatever matters.
 """
 
 from __future__ import annotations
@@ -25,32 +24,32 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Transport
 
 _FRAME_PAYLOAD: Final = 256 * 1024
-"""Messages join a frame up to this size; a larger one travels alone."""
+"""Messages share a frame up to this size. A larger message is sent alone."""
 _ANSWER: Final = MessageType.HEARTBEAT_RESPONSE
 _HEARTBEAT: Final = MessageType.HEARTBEAT
 _SNAPSHOT: Final = MessageType.SNAPSHOT
 _MESSAGE_BYTES: Final = 128
-"""What a message takes beyond its entries, at most, if it carries no long context."""
+"""Upper bound on the size of a message, excluding its entries and context."""
 
 
 class Router:
-    """The way of Raft messages between the groups of this node and its peers."""
+    """Routes Raft messages between this node's groups and its peers."""
 
     def __init__(self, node: NodeId, transport: Transport) -> None:
         self._node = node
         self._transport = transport
         self._out: dict[NodeId, list[tuple[GroupId, Message]]] = {}
         self._patient: dict[NodeId, list[tuple[GroupId, Message]]] = {}
-        """Answers to heartbeats: they leave with what goes to the peer next, or with the next beat."""
+        """Deferred heartbeat responses. They are sent with the next message to the peer, or at the next heartbeat."""
         self.beats = False
-        """Whether the answers that wait are due."""
+        """Whether the deferred responses must be sent now."""
         self.unknown_groups: Counter[GroupId] = Counter()
-        """How many messages came for a group that is not here."""
+        """The number of messages received for each group that is not on this node."""
 
     def post(self, group: GroupId, messages: Sequence[Message]) -> list[Message]:
-        """Queue messages of one group until `send`.
+        """Queue one group's messages until `send`.
 
-        Returns the offers of snapshots, which do not travel as messages.
+        Returns the SNAPSHOT messages instead of queueing them, because snapshots are streamed separately.
         """
         offers: list[Message] = []
         for message in messages:
@@ -71,7 +70,7 @@ class Router:
         return bool(self._out or (self.beats and self._patient))
 
     def send(self) -> list[tuple[GroupId, NodeId]]:
-        """Send what is queued; return the groups and peers whose messages could not leave."""
+        """Send the queued messages. Return the (group, peer) of each one that could not be sent."""
         lost: list[tuple[GroupId, NodeId]] = []
         out, self._out = self._out, {}
         if self.beats:
@@ -92,7 +91,10 @@ class Router:
         groups: Mapping[GroupId, Group],
         stepped: dict[GroupId, Group],
     ) -> None:
-        """Step the messages of a RAFT frame, and note whose; `PeerError` at the first bad one."""
+        """Step the messages of a RAFT frame, adding the groups that need a drain to ``stepped``.
+
+        Raises `PeerError` at the first invalid message.
+        """
         for gid, message in frame.body:
             check(message)
             if message.from_ != sender or message.to != self._node:
@@ -104,7 +106,7 @@ class Router:
                 self.unknown_groups[gid] += 1
             elif group.store.applied or not _counts_on_a_log(message):
                 raw = group.raw
-                # What an idle group says can wait for the next tick, and so costs no drain of its own.
+                # An idle group's heartbeat response can wait for the next tick, which saves a drain.
                 is_idle = message.type is _HEARTBEAT and _is_known(raw, message)
                 raw.step(message)
                 if not is_idle and (message.type is not _ANSWER or raw.has_ready()):
@@ -112,7 +114,7 @@ class Router:
 
 
 def _is_known(raw: RawNode, beat: Message) -> bool:
-    """Return whether a heartbeat says nothing new and asks for nothing but an answer."""
+    """Return whether a heartbeat changes nothing and needs only a plain response."""
     return (
         not beat.context
         and beat.from_ == raw.leader
@@ -122,11 +124,11 @@ def _is_known(raw: RawNode, beat: Message) -> bool:
 
 
 def _counts_on_a_log(message: Message) -> bool:
-    """Tell whether a member without any log must not take a message.
+    """Return whether a member with an empty log must ignore ``message``.
 
-    It may have been a member before, with entries that are committed because it had them. So its vote
-    could elect a leader that lacks them; and an old leader may still tell what is committed of them.
-    A real beginning is an append, which it refuses, and then a snapshot.
+    It may have been a member before, and entries may have been committed on the strength of its copy. Its vote
+    could elect a leader that lacks them, and an old leader may still send it their commit index. It must start
+    with an append, which it rejects, followed by a snapshot.
     """
     if message.type is MessageType.HEARTBEAT:
         return message.commit > 0
@@ -134,7 +136,7 @@ def _counts_on_a_log(message: Message) -> bool:
 
 
 def _frames(body: list[Any]) -> list[Frame]:
-    """Cut ``[(group, message), ...]`` into frames."""
+    """Split ``[(group, message), ...]`` into frames."""
     if len(body) == 1:
         return [Frame(Kind.RAFT, MANAGEMENT, body)]
     cuts, size = [0], 0

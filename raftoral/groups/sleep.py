@@ -1,13 +1,13 @@
-"""Which groups get no ticks, because nothing happens in them.
+"""Quiescence: stop ticking groups that are idle.
 
-A leader whose members all know that the whole log is committed would send the same heartbeats at each beat. Its
-node lists such groups in one IDLE frame per peer instead, each with its term and commit index. The list stands for
-those heartbeats: a follower that is awake steps them, and one that has nothing to learn from them sleeps. It wakes
-if its entry changes or the frames stop, and then gets the ticks since the last one, so elections start as early
-as without sleep.
+Once all members have committed the whole log, a leader would send identical heartbeats at every interval.
+Instead, its node lists such groups, with their term and commit index, in one IDLE frame per peer. The list
+replaces those heartbeats: a follower that is awake steps them, and one that has nothing to learn from them
+sleeps. It wakes if its entry changes or the frames stop. It then receives the ticks that it missed since the last
+frame, so sleeping never delays an election.
 
-Safety does not depend on any of this. A sleeping group still takes every message, proposal and read, and an
-outdated entry is a delayed heartbeat.
+Safety does not depend on any of this. A sleeping group still accepts every message, proposal and read, and a
+stale entry is equivalent to a delayed heartbeat.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ if TYPE_CHECKING:
     from raftoral.ids import GroupId, Index, NodeId, Term
 
 MISSED_BEATS: Final = 2
-"""A peer that misses more beats than this wakes the groups that it shares with this node."""
+"""If a peer misses more heartbeats than this, the groups that it shares with this node wake up."""
 
 _Listed: TypeAlias = "dict[GroupId, tuple[Term, Index]]"
 
 
 class Sleep:
-    """The sleeping groups of one node. Groups fall asleep and wake only at beats, so their heartbeats stay together."""
+    """The sleeping groups of one node. They sleep and wake only on heartbeat ticks, so they stay in phase."""
 
     def __init__(self, node: NodeId, beat_ticks: int, is_silent: Callable[[NodeId], bool]) -> None:
-        """``is_silent`` says whether a peer has missed more than `MISSED_BEATS`."""
+        """``is_silent`` returns whether a peer has missed more than `MISSED_BEATS` heartbeats."""
         self.with_peers = False
-        """Whether all nodes read IDLE frames. Until then only groups without other members sleep."""
+        """Whether all nodes support IDLE frames. Until then, only single-member groups sleep."""
         self.voters: set[NodeId] = set()
-        """The nodes that vote with this one in a sleeping group."""
+        """The nodes that are voters in a sleeping group with this one."""
         self._node = node
         self._beat_ticks = beat_ticks
         self._is_silent = is_silent
         self._asleep: dict[GroupId, tuple[NodeId, Collection[NodeId]]] = {}
-        """The leader of each sleeping group that has other members, and `Group.fellow_voters`."""
+        """The leader and `Group.fellow_voters` of each sleeping group that has other members."""
         self._sent: dict[NodeId, _Listed] = {}
         self._frames: dict[NodeId, Frame] | None = {}
-        """None once a group has fallen asleep or woken, until the next frames are sent."""
+        """The cached IDLE frames, or None if a group has fallen asleep or woken since they were built."""
         self._bodies: dict[NodeId, list[object]] = {}
         self._received: dict[NodeId, _Listed] = {}
         self._received_at: dict[NodeId, int] = {}
@@ -55,14 +55,14 @@ class Sleep:
 
     # -------------------------------------------------------------- frames
     def frames(self) -> Iterable[tuple[NodeId, Frame]]:
-        """Return the IDLE frames of this beat."""
+        """Return the IDLE frame to send to each peer at this heartbeat."""
         if self._frames is not None:
             return self._frames.items()
         frames = {
             peer: Frame(Kind.IDLE, MANAGEMENT, [[gid, *at] for gid, at in listed.items()])
             for peer, listed in self._sent.items()
         }
-        # An empty list is sent once, so that the followers wake without a timeout.
+        # An empty list is sent once, so that the followers wake without waiting for a timeout.
         self._sent = {peer: listed for peer, listed in self._sent.items() if listed}
         self._frames = {peer: frames[peer] for peer in self._sent}
         return frames.items()
@@ -70,7 +70,7 @@ class Sleep:
     def heartbeats(
         self, sender: NodeId, frame: Frame, tick: int, awake: Collection[GroupId]
     ) -> list[tuple[GroupId, Message]]:
-        """Take an IDLE frame; return the heartbeats that it stands for in the groups that are ``awake``."""
+        """Process an IDLE frame, and return the equivalent heartbeats for the groups in ``awake``."""
         if frame.body != self._bodies.get(sender):
             before, now = self._received.get(sender, {}), _listed(frame)
             self._unlisted += [gid for gid, at in before.items() if now.get(gid) != at]
@@ -83,9 +83,9 @@ class Sleep:
             if (at := listed.get(gid)) is not None
         ]
 
-    # -------------------------------------------------------------- each beat
+    # -------------------------------------------------------------- at each heartbeat
     def overdue(self, tick: int) -> list[GroupId]:
-        """Return the groups whose leader lists them no longer, or of which a member is silent."""
+        """Return the groups to wake: those that their leader no longer lists, or that have a silent member."""
         found, self._unlisted = self._unlisted, []
         for peer, at in self._received_at.items():
             if tick - at > MISSED_BEATS * self._beat_ticks and peer in self._bodies:
@@ -97,7 +97,7 @@ class Sleep:
         return found
 
     def awake_among(self, groups: dict[GroupId, Group], tick: int) -> dict[GroupId, Group]:
-        """Let those of ``groups`` sleep that can; return the others."""
+        """Put the idle ones among ``groups`` to sleep, and return the others."""
         awake = {}
         for gid, group in groups.items():
             leader = self._asleep[gid][0] if gid in self._asleep else NOBODY
@@ -115,7 +115,7 @@ class Sleep:
         return awake
 
     def forget(self, gid: GroupId) -> None:
-        """Drop a group that leaves this node."""
+        """Forget a group that is being removed from this node."""
         if gid in self._asleep:
             self._wake(gid)
 
@@ -144,7 +144,7 @@ class Sleep:
 
 
 def _listed(frame: Frame) -> _Listed:
-    """Return what an IDLE frame lists; `PeerError` if it is malformed."""
+    """Decode an IDLE frame. Raises `PeerError` if it is malformed."""
     for each in frame.body:
         if type(each) is not list or [*map(type, each)] != [int, int, int]:
             raise PeerError("the peer sent an IDLE frame with a body of another shape")

@@ -1,12 +1,12 @@
-"""Snapshots between nodes: the machine's state in chunks, beside the messages of the core.
+"""Stream snapshots between nodes in chunks, separately from Raft messages.
 
-Owns transfers under way, in both directions, and which entries their receivers will need. The rules
-it keeps: chunks travel on a connection of their own, only a few at a time, and the next ones leave
-as they are acknowledged, so that nothing else waits for them and memory stays small; a lost chunk
-or connection costs what was not acknowledged, not the transfer, as long as both ends live; what
-makes no progress for a while is given up, with all that was kept for its sake, and the core, which
-is told, begins again; a transfer leaves most of the machine to those who commit; the receiver replaces its state only after the digest was right, and lets its
-core know in the same breath.
+This module tracks transfers in both directions, and which log entries their receivers will need.
+
+- Chunks use a separate connection and a small window, so they delay nothing else and use little memory.
+- Transfers are rate-limited, to leave most of the machine's capacity for commits.
+- As long as both nodes keep running, a lost chunk or connection costs only the unacknowledged parts.
+- A stalled transfer is aborted and its resources are released. The core is notified and starts a new one.
+- The receiver replaces its state only after verifying the digest, and notifies its core in the same call.
 """
 
 from __future__ import annotations
@@ -39,25 +39,25 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Transport
 
 WINDOW_PARTS: Final = 4
-"""Unacknowledged parts under way, of at most 256 KiB each."""
+"""Maximum number of unacknowledged parts in flight, each at most 256 KiB."""
 OUTGOING_MAX: Final = 2
 INCOMING_MAX: Final = 4
 AHEAD_SECONDS: Final = 0.005
-"""By how much a transfer may be ahead of its rate: a shorter pause would not be kept."""
+"""How far a transfer may run ahead of its rate limit. Timers cannot honour shorter pauses."""
 _REPEATS: Final = 4
-"""How often parts that nobody acknowledges are sent before the transfer is given up."""
+"""How many times unacknowledged parts are sent before the transfer is aborted."""
 
 
 class _Part(IntEnum):
-    """What a SNAPSHOT frame carries."""
+    """The kind of part in a SNAPSHOT frame."""
 
-    BEGIN = 0  # the leader's term, and the meta data
+    BEGIN = 0  # the leader's term and the snapshot's metadata
     CHUNK = 1
     END = 2  # the digest of all chunks
 
 
 class _Verdict(IntEnum):
-    """What the receiver says of a part."""
+    """The receiver's response to a part."""
 
     GO_ON = 0
     DONE = 1
@@ -75,14 +75,14 @@ class _Outgoing:
     moved_at: float
     sent_at: float
     free_at: float
-    """When what was sent would have left at the rate that is allowed."""
+    """When the rate limit allows the next part to be sent."""
     pauses: bool = False
     connection: object = None
     acknowledged: int = 0
     sent: int = 0
-    """Numbers of the first part that is not acknowledged, and not sent on this connection."""
+    """The number of the first unacknowledged part, and of the first not yet sent on this connection."""
     kept: deque[tuple[_Part, bytes]] = field(default_factory=deque)
-    """The parts from ``acknowledged`` on that were read from the disk."""
+    """The parts that were read from disk but are not acknowledged yet."""
 
     @property
     def is_current(self) -> bool:
@@ -101,7 +101,7 @@ class _Incoming:
 
 @dataclass(slots=True)
 class _CatchingUp:
-    """Who has its snapshot, and needs the entries from there on to ``goal``."""
+    """A follower that has installed its snapshot and still needs the entries up to ``goal``."""
 
     group: Group
     to: NodeId
@@ -111,7 +111,7 @@ class _CatchingUp:
 
 
 class Snapshots:
-    """The transfers of one node."""
+    """The incoming and outgoing snapshot transfers of one node."""
 
     def __init__(
         self,
@@ -122,9 +122,10 @@ class Snapshots:
         bytes_per_second: int,
         first_transfer: int,
     ) -> None:
-        """``later`` calls back after some seconds, unless the node stops, and flushes.
+        """``later`` runs a callback after some seconds and then flushes, unless the node has stopped.
 
-        Transfers are numbered from ``first_transfer`` on, which no other process of this node used.
+        Transfers are numbered from ``first_transfer``, which must differ from the numbers that earlier processes
+        of this node used.
         """
         self._transport = transport
         self._monotonic = monotonic
@@ -135,14 +136,14 @@ class Snapshots:
         self._catching_up: list[_CatchingUp] = []
         self._incoming: dict[GroupId, _Incoming] = {}
         self._waiting: dict[tuple[GroupId, NodeId], tuple[Group, Message]] = {}
-        """The transfers that begin when others end, the oldest first."""
+        """The transfers that wait for a free slot, oldest first."""
         self._next_transfer = first_transfer
 
     # -------------------------------------------------------------- sending
     def begin(self, group: Group, message: Message) -> None:
-        """Stream the group's state to whom the core's SNAPSHOT message is for.
+        """Start streaming the group's state to the recipient of the core's SNAPSHOT message.
 
-        A transfer that is under way to it goes on instead.
+        If a transfer from the current term is already in flight to that node, it continues instead.
         """
         for transfer, outgoing in list(self._outgoing.items()):
             if outgoing.group is group and outgoing.to == message.to:
@@ -150,11 +151,11 @@ class Snapshots:
                     return
                 self._end(transfer)
         if len(self._outgoing) >= OUTGOING_MAX:
-            # A node that joins needs one for each of its groups; none may wait for a heartbeat.
+            # Queue it: a joining node needs one snapshot per group, and a retry would wait for a heartbeat.
             self._waiting[group.gid, message.to] = group, message
             return
         export = group.store.export()
-        # The state is newer than what the core offered; the message tells what really comes.
+        # The export may be newer than the snapshot that the core offered, so describe the export.
         message = message._replace(snapshot=Snapshot(export.meta))
         now = self._monotonic()
         transfer = self._next_transfer
@@ -166,7 +167,7 @@ class Snapshots:
         self._pump(transfer)
 
     def _begin_waiting(self) -> None:
-        """Begin the transfers that wait, as long as there is room for them."""
+        """Start queued transfers while there are free slots."""
         while self._waiting and len(self._outgoing) < OUTGOING_MAX:
             group, message = self._waiting.pop(next(iter(self._waiting)))
             if not group.raw.is_leader or group.raw.term != message.term:
@@ -177,9 +178,9 @@ class Snapshots:
                 group.raw.report_snapshot(message.to, ok=False)
 
     def needed(self, group: Group) -> Index | None:
-        """Return behind which index entries are needed by who gets a snapshot or just got one.
+        """Return the index after which entries must be kept for current and recent snapshot receivers.
 
-        What makes no progress needs nothing: see `tick`.
+        Returns None if there are no such receivers. `tick` drops those that have stalled.
         """
         indexes = [
             each.export.meta.index for each in self._outgoing.values() if each.group is group
@@ -188,7 +189,7 @@ class Snapshots:
         return min(indexes, default=None)
 
     def on_ack(self, sender: NodeId, frame: Frame) -> None:
-        """Take an acknowledgement: go on, or end the transfer and tell the core."""
+        """Process an acknowledgement: send more parts, or finish the transfer and report it to the core."""
         transfer, number, verdict = fields_of(frame, int, int, int)
         outgoing = self._outgoing.get(transfer)
         if outgoing is None or outgoing.to != sender:
@@ -208,7 +209,7 @@ class Snapshots:
         self._begin_waiting()
 
     def _pump(self, transfer: int) -> None:
-        """Send parts until the window is full, the rate is reached or all are out."""
+        """Send parts until the window is full, the rate limit is reached or none are left."""
         outgoing = self._outgoing[transfer]
         connection = self._transport.bulk(outgoing.to)
         if connection is not outgoing.connection:
@@ -245,7 +246,7 @@ class Snapshots:
             self._pump(transfer)
 
     def _arrived(self, transfer: int) -> None:
-        """The receiver has the state: until it has what came since, the log must reach back."""
+        """Finish a successful transfer, and retain the log until the receiver has caught up."""
         outgoing = self._end(transfer)
         group, to = outgoing.group, outgoing.to
         group.raw.report_snapshot(to, ok=True)
@@ -267,7 +268,7 @@ class Snapshots:
 
     # -------------------------------------------------------------- receiving
     def on_part(self, group: Group, sender: NodeId, frame: Frame) -> None:
-        """Take a part and acknowledge it; the last one replaces the group's state."""
+        """Process and acknowledge a part. The last part replaces the group's state."""
         transfer, number, kind, data = fields_of(frame, int, int, int, bytes)
         incoming = self._incoming.get(group.gid)
         if incoming is not None and (incoming.sender, incoming.transfer) == (sender, transfer):
@@ -287,7 +288,7 @@ class Snapshots:
             MessageType.SNAPSHOT, self._transport.local.node, sender, term, snapshot=Snapshot(meta)
         )
         if not group.raw.wants_snapshot(message):
-            group.raw.step(message)  # Its answer tells the leader where this log stands.
+            group.raw.step(message)  # The core's response gives the leader our position.
             return _Verdict.DONE
         self._drop_incoming(group.gid)
         if len(self._incoming) >= INCOMING_MAX:
@@ -318,7 +319,7 @@ class Snapshots:
         return _Verdict.GO_ON
 
     def _install(self, group: Group, digest: bytes) -> _Verdict:
-        """Replace the state and tell the core, with nothing in between."""
+        """Replace the group's state and step the snapshot into the core, with nothing in between."""
         incoming = self._incoming.pop(group.gid)
         if not group.raw.wants_snapshot(incoming.message):
             incoming.importer.abort()
@@ -335,16 +336,16 @@ class Snapshots:
         if incoming is not None:
             incoming.importer.abort()
 
-    # -------------------------------------------------------------- ends
+    # -------------------------------------------------------------- resuming and aborting
     def peer_back(self, node: NodeId) -> None:
-        """Go on with ``node``, whose acknowledgements may have been lost with a connection."""
+        """Resume transfers to ``node``, whose acknowledgements may have been lost with the old connection."""
         for transfer, outgoing in self._outgoing.items():
             if outgoing.to == node:
                 outgoing.sent = outgoing.acknowledged
                 self._pump(transfer)
 
     def group_removed(self, group: Group) -> None:
-        """Give up what was under way for ``group``."""
+        """Abort all transfers of ``group``."""
         for transfer in [n for n, each in self._outgoing.items() if each.group is group]:
             self._end(transfer)
         self._catching_up = [each for each in self._catching_up if each.group is not group]
@@ -353,7 +354,7 @@ class Snapshots:
         self._drop_incoming(group.gid)
 
     def tick(self) -> None:
-        """Send again what nobody acknowledged, and give up what stalls."""
+        """Resend unacknowledged parts and abort stalled transfers."""
         now = self._monotonic()
         late = now - self._stall_seconds
         for transfer, outgoing in list(self._outgoing.items()):
@@ -371,7 +372,7 @@ class Snapshots:
             self._drop_incoming(gid)
 
     def close(self) -> None:
-        """Let go of all views on the disk; nothing is told to anyone."""
+        """Release all disk views, without notifying peers or cores."""
         for transfer in list(self._outgoing):
             self._end(transfer)
         self._waiting.clear()
@@ -380,7 +381,7 @@ class Snapshots:
 
 
 def _goes_on(each: _CatchingUp, now: float, late: float) -> bool:
-    """Whether a receiver still catches up; take note of how far it is."""
+    """Update a receiver's progress, and return whether it is still catching up."""
     progress = each.group.raw.status().progress.get(each.to)
     if progress is None:
         return False
@@ -390,7 +391,7 @@ def _goes_on(each: _CatchingUp, now: float, late: float) -> bool:
 
 
 def _begun(data: bytes) -> tuple[Term, SnapshotMeta]:
-    """Return the leader's term and what it sends; `PeerError` if the bytes hold neither."""
+    """Decode a BEGIN part into the leader's term and the metadata. Raises `PeerError` if it is malformed."""
     try:
         term, *meta = unpack_record(data)
     except (CorruptionError, ValueError):

@@ -1,1 +1,1 @@
-"""The Raft protocol without input or output: messages and ticks in, `Ready` out."""
+"""Sans-I/O implementation of the Raft protocol: messages and ticks go in, `Ready` batches come out."""

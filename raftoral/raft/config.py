@@ -1,7 +1,4 @@
-"""Who a member is, what it may be, and its limits.
-
-Owns two small types that every part of the core shares.
-"""
+"""Configuration and roles of a Raft member."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Role(Enum):
-    """What a member is in its term."""
+    """The role of a member in its current term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -28,34 +25,35 @@ class Role(Enum):
 
 
 class OnRemoval(Enum):
-    """What a leader does that is no voter any more."""
+    """The behaviour of a leader that is no longer a voter."""
 
     HAND_OVER = "hand over"
-    """It leads, without taking proposals, until a majority of the others knows that it left."""
+    """Keep leading, but refuse proposals, until a majority of the others has committed the removal."""
 
     STEP_DOWN = "step down"
     STAY = "stay"
 
 
 def _silent(_: str) -> None:
-    """Drop a line of the core's story."""
+    """Discard a log line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Who a member is, and its limits. Times are in ticks, sizes in bytes of entry data.
+    """The id and limits of a Raft member. Times are in ticks, sizes in bytes of entry data.
 
-    ``chance(n)`` returns 0 to n - 1 and spreads elections: a follower waits ``election_ticks`` plus
-    that many ticks. ``inflight_bytes_max`` 0 means no such limit. With ``batch`` entries leave once
-    per `Ready`, else with each proposal. ``kept_bytes_max`` of applied entries stay in memory for
-    followers. ``say`` hears one line per change of role or membership, ``trace`` every step.
-
-    ``first_beat`` is how many ticks ago the last heartbeat would have been: the groups of a node that beat at
-    the same ticks share their frames.
-
-    With ``pipelined`` a `Ready` may be taken before the last one is done, see `RawNode`. Without
-    ``check_changes`` any membership change enters the log, for hosts that know which are legal when
-    they are applied; an illegal one is then refused by `RawNode.apply_conf_change`.
+    - ``first_beat``: initial phase of the heartbeat timer, in ticks since the last heartbeat. Groups of one node
+      that send heartbeats on the same ticks can share frames.
+    - ``chance``: given n, returns a random number from 0 to n - 1. The election timeout is ``election_ticks``
+      plus that many ticks.
+    - ``inflight_bytes_max``: limit on unacknowledged bytes per follower; 0 disables it.
+    - ``kept_bytes_max``: size of the applied entries that stay in memory, for sending to followers.
+    - ``batch``: send entries once per `Ready` instead of with each proposal.
+    - ``pipelined``: allow taking a `Ready` before the previous one is processed; see `RawNode`.
+    - ``check_changes``: validate membership changes when they are proposed. Hosts that validate when they apply
+      can turn this off; `RawNode.apply_conf_change` then rejects illegal changes.
+    - ``say``: called with one log line per change of role or membership.
+    - ``trace``: records every step.
     """
 
     id: NodeId

@@ -1,10 +1,10 @@
-"""One member of one group: its role, and what it says about ticks and messages.
+"""The Raft state machine of one member: role transitions, ticks and term handling.
 
-Owns term, vote, role, log and membership of the member, and the messages that wait for the next
-`Ready`. Never does input or output, reads no clock, rolls no dice: ticks, chance and messages come
-in by calls. The messages' own rules stand in `elections`, `replication` and `following`; here are
-the transitions between roles and the rule for terms. The rule it keeps: a message that vouches for
-something (a vote, an acknowledgement) goes to `messages_after_sync`.
+`Core` holds the term, vote, role, log and membership, and the messages queued for the next `Ready`. It does no
+I/O and uses no clock or random source of its own: ticks, random numbers and messages are passed in. The handlers
+for each message type are in `elections`, `replication` and `following`.
+
+Invariant: a message that promises durable state (a vote, an acknowledgement) goes to `messages_after_sync`.
 
 Source: Raft paper, figure 2; thesis sections 4.2.3 (leader stickiness), 9.6 (pre-vote).
 """
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 class Core:
-    """The protocol state of one member; `node.RawNode` is the door to it."""
+    """The protocol state of one member. Use it through `node.RawNode`."""
 
     def __init__(self, config: Config, reader: LogReader, applied: Index) -> None:
         hard_state, conf = reader.initial_state()
@@ -62,7 +62,7 @@ class Core:
         self.votes: dict[NodeId, bool] = {}
         self.transferee: NodeId = NOBODY
         self.leaving = NO_INDEX
-        """Not 0 once this leader was removed: the commit index that the others must know."""
+        """Once this leader is removed, the commit index that the others must reach before it steps down; else 0."""
         self.pending_conf_index = NO_INDEX
         self.uncommitted_bytes = 0
         self.reads = ReadQueue()
@@ -70,23 +70,23 @@ class Core:
         self.messages: list[Message] = []
         self.messages_after_sync: list[Message] = []
         self.loopback: list[Message] = []
-        """What this member answers itself; it counts after the sync, like any other answer."""
+        """This member's responses to itself. Like any other response, they count only after the sync."""
         self.read_states: list[ReadState] = []
         self.appends_due = False
-        """Whether the next `Ready` of a batch has appends."""
+        """In batch mode, whether the next `Ready` must send appends."""
         self.news_due = False
-        """Whether a follower could raise its commit index, and no entry is due that tells it."""
+        """Whether a follower could advance its commit index, but no pending append would carry it."""
         self.awaited = NO_INDEX
-        """The last entry for whose commit a follower may wait. Later commits need no message of their own."""
+        """The last index whose commit a follower may be waiting for. Later commits need no separate message."""
 
         self.election_elapsed = 0
         self.beat = config.first_beat
-        """Ticks since the last heartbeat, or since there would have been one."""
+        """Ticks since the last heartbeat. Runs in every role, so that the phase is preserved."""
         self.election_timeout = 0
         self._load(hard_state, Membership.of(conf))
 
     def _load(self, hard_state: HardState, membership: Membership) -> None:
-        """Become again what was stored."""
+        """Restore the persisted state and start as a follower."""
         if self.trace is not None:
             self.trace.begins(self, membership)
         self._set_members(membership, frozenset())
@@ -97,23 +97,23 @@ class Core:
     # -------------------------------------------------------------- state
     @property
     def hard_state(self) -> HardState:
-        """What must be stored before anyone may act on the messages after the sync."""
+        """The state that must be persisted before `messages_after_sync` are sent."""
         return tuple.__new__(HardState, (self.term, self.vote, self.log.committed))
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads its term."""
+        """Whether this member is the leader."""
         return self.role is Role.LEADER
 
     @property
     def is_promotable(self) -> bool:
-        """Whether this member could be elected: a voter with a whole log."""
+        """Whether this member could be elected: it is a voter and has no pending snapshot."""
         own = self.progress.get(self.id)
         return own is not None and not own.is_learner and self.log.pending_snapshot is None
 
     @property
     def in_lease(self) -> bool:
-        """Whether a living leader was heard within the shortest election timeout."""
+        """Whether this member has heard from a leader within the minimum election timeout."""
         return (
             self.config.check_quorum
             and self.leader != NOBODY
@@ -136,7 +136,7 @@ class Core:
         context: bytes = b"",
         snapshot: Snapshot | None = None,
     ) -> None:
-        """Queue a message, in the own term unless ``term`` says otherwise."""
+        """Queue a message. ``term`` defaults to the current term."""
         head = type_, to, self.id, self.term if term is None else term, log_term, index, commit
         message = tuple.__new__(Message, (*head, entries, reject, reject_hint, context, snapshot))
         if self.trace is not None:
@@ -150,7 +150,7 @@ class Core:
 
     # -------------------------------------------------------------- transitions
     def become_follower(self, term: Term, leader: NodeId) -> None:
-        """Follow ``leader``, or wait for one, in ``term``."""
+        """Become a follower in ``term``. ``leader`` is `NOBODY` if the leader is unknown."""
         assert term >= self.term, "terms never go back"
         self._reset(term)
         self.leader = leader
@@ -160,7 +160,7 @@ class Core:
             self.trace.node("BecomeFollower", self)
 
     def become_pre_candidate(self) -> None:
-        """Ask for an election without disturbing anyone: term and vote stay."""
+        """Become a pre-candidate. Term and vote are unchanged, so the group is not disrupted."""
         assert self.role is not Role.LEADER, "a leader does not campaign"
         self.votes = {}
         self.leader = NOBODY
@@ -168,7 +168,7 @@ class Core:
         self.config.say(f"{self.id} became pre-candidate at term {self.term}")
 
     def become_candidate(self) -> None:
-        """Stand for election in the next term."""
+        """Increment the term, become a candidate and vote for this member."""
         assert self.role is not Role.LEADER, "a leader does not campaign"
         self._reset(Term(self.term + 1))
         self.vote = self.id
@@ -178,7 +178,7 @@ class Core:
             self.trace.node("BecomeCandidate", self)
 
     def become_leader(self) -> None:
-        """Lead the term that this candidate won, beginning with an empty entry."""
+        """Become the leader of the current term and append an empty entry."""
         assert self.role is Role.CANDIDATE, f"{self.role} cannot become leader"
         self._reset(self.term)
         self.leader = self.id
@@ -186,11 +186,11 @@ class Core:
         own = self.progress[self.id]
         own.become_replicate()
         own.active = True
-        # Any change of the membership still in the log counts as pending: looking is expensive.
+        # Assume that the log may hold a pending membership change: scanning it is expensive.
         self.pending_conf_index = self.log.last
         if self.trace is not None:
             self.trace.node("BecomeLeader", self)
-        # A new leader knows what is committed only by an entry of its own term (5.4.2, 8).
+        # A new leader learns the commit index only by committing an entry of its own term (5.4.2, 8).
         self.append(EntryKind.NORMAL, b"")
         self.config.say(f"{self.id} became leader at term {self.term}")
 
@@ -198,7 +198,7 @@ class Core:
         if self.term != term:
             self.term = term
             self.vote = NOBODY
-            # The next leader may replace entries before they are stored, so they are not acknowledged any more.
+            # Drop queued acknowledgements: the next leader may replace those entries before they are stored.
             self.messages_after_sync = [
                 each
                 for each in self.messages_after_sync
@@ -221,7 +221,7 @@ class Core:
 
     # -------------------------------------------------------------- time
     def tick(self) -> None:
-        """Let one tick of time pass."""
+        """Advance the logical clock by one tick."""
         self.election_elapsed += 1
         self.beat = (self.beat + 1) % self.config.heartbeat_ticks
         if self.role is Role.LEADER:
@@ -237,13 +237,13 @@ class Core:
             self.election_elapsed = 0
             if self.config.check_quorum:
                 elections.check_quorum(self)
-            # A transfer that takes longer than an election has failed.
+            # Abort a leadership transfer that has not finished within an election timeout.
             self.transferee = NOBODY
         if self.role is Role.LEADER and self.beat == 0:
             replication.broadcast_heartbeat(self)
 
     def campaign(self) -> None:
-        """Stand for election, with a pre-vote if that is configured."""
+        """Start an election, with a pre-vote if configured."""
         elections.hup(
             self,
             elections.Campaign.PRE_ELECTION
@@ -253,7 +253,7 @@ class Core:
 
     # -------------------------------------------------------------- messages
     def step(self, message: Message) -> None:
-        """Take one message: first its term, then what it says."""
+        """Process one message: check its term, then dispatch it by role and type."""
         term = message.term
         if term > self.term and self._must_ignore(message):
             return
@@ -271,17 +271,17 @@ class Core:
         elif self.role is _FOLLOWER:
             following.step_follower(self, message)
         elif message.type in _FROM_LEADER:
-            # Someone else was elected in this term.
+            # Another member won the election in this term.
             self.become_follower(message.term, message.from_)
             following.step_follower(self, message)
         else:
             elections.step_candidate(self, message)
 
     def _must_ignore(self, message: Message) -> bool:
-        """Tell whether a request of a higher term gets no answer.
+        """Return whether to ignore a vote request with a higher term.
 
-        Who hears a living leader helps nobody to disturb it (thesis 4.2.3), unless that leader
-        itself wants to hand over.
+        A member that recently heard from a leader does not help to disrupt it (thesis 4.2.3), unless the request
+        is part of a leadership transfer.
         """
         type_ = message.type
         if not (type_ is MessageType.VOTE or type_ is MessageType.PRE_VOTE):
@@ -292,21 +292,21 @@ class Core:
         return True
 
     def _follow_term(self, message: Message) -> None:
-        """Follow a message of a higher term into it, unless it only asks or tells of a pre-vote."""
+        """Become a follower in the message's higher term, unless it is a pre-vote request or a granted pre-vote."""
         type_ = message.type
         if type_ is MessageType.PRE_VOTE:
             return
         if type_ is MessageType.PRE_VOTE_RESPONSE and not message.reject:
-            return  # It carries the term that we asked for, which is not ours yet.
+            return  # It carries the term that we would campaign in, which we have not entered yet.
         self.become_follower(message.term, message.from_ if type_ in _FROM_LEADER else NOBODY)
 
     def _answer_old_term(self, message: Message) -> None:
-        """Free a sender that is stuck in an old term."""
+        """Respond to a message from an older term, so that its sender does not stay stuck there."""
         type_ = message.type
         if type_ is MessageType.HEARTBEAT or type_ is MessageType.APPEND:
             if self.config.check_quorum or self.config.pre_vote:
-                # A member that left its leader's term alone can neither win nor follow; its answer
-                # in the higher term makes that leader step down and a new election mend it.
+                # A member whose term is ahead of its leader's can neither win nor follow. Responding with the
+                # higher term makes that leader step down, and the next election brings the member back.
                 self.send(MessageType.APPEND_RESPONSE, message.from_)
         elif type_ is MessageType.PRE_VOTE:
             self.send(MessageType.PRE_VOTE_RESPONSE, message.from_, reject=True)
@@ -320,7 +320,7 @@ class Core:
         return index
 
     def _admit(self, size: int) -> None:
-        """Refuse a proposal of this size unless it may enter the log now."""
+        """Raise `NotLeader` or `ProposalDropped` unless a proposal of ``size`` bytes may be appended now."""
         if self.role is not _LEADER:
             raise NotLeader(self.leader or None)
         if self.leaving or self.id not in self.progress:
@@ -328,14 +328,14 @@ class Core:
         if self.transferee:
             raise ProposalDropped(f"leadership is being handed over to node {self.transferee}")
         waiting = self.uncommitted_bytes
-        # An empty tail takes a proposal of any size, and an empty proposal always fits.
+        # Always accept an empty proposal, and a proposal of any size if nothing is uncommitted.
         if waiting and size and waiting + size > self.config.uncommitted_bytes_max:
             raise ProposalDropped(
                 f"{waiting:,} bytes of proposals are not committed yet; slow down"
             )
 
     def append(self, kind: EntryKind, data: bytes, *, quiet: bool = False) -> Index:
-        """Put an entry behind the last one, in the own term."""
+        """Append an entry in the current term and return its index."""
         index = Index(self.log.last + 1)
         if self.trace is not None and kind is EntryKind.NORMAL:
             self.trace.node("Replicate", self)
@@ -349,7 +349,7 @@ class Core:
         return index
 
     def propose_conf_change(self, change: ConfChange) -> Index:
-        """Append a change of the membership that is legal now; see `RawNode`."""
+        """Validate and append a membership change; see `RawNode.propose_conf_change`."""
         if self.role is not Role.LEADER:
             raise NotLeader(self.leader or None)
         if self.config.check_changes:
@@ -363,7 +363,7 @@ class Core:
         return index
 
     def _check_change(self, change: ConfChange) -> None:
-        """Refuse a change that is not legal now, or may not be once those before it are applied."""
+        """Raise if the change is illegal, or if an earlier change may still be unapplied."""
         if self.pending_conf_index > self.log.applied:
             raise ProposalDropped(
                 f"a membership change may be pending up to entry {self.pending_conf_index}; only "
@@ -377,12 +377,12 @@ class Core:
 
     # -------------------------------------------------------------- membership
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """Make a committed change of the membership true and return the new one."""
+        """Apply a committed membership change and return the new configuration."""
         self.switch_membership(self.membership.apply(change))
         return self.conf
 
     def switch_membership(self, change: Change) -> None:
-        """Use the membership of ``change``, and react as leader to who came and went."""
+        """Switch to the membership of ``change``. A leader also handles added and removed members."""
         if self.trace is not None:
             self.trace.change_applied(self, change.membership)
         self._set_members(change.membership, change.kept)
@@ -409,7 +409,7 @@ class Core:
             self.transferee = NOBODY
 
     def _set_members(self, membership: Membership, kept: frozenset[NodeId]) -> None:
-        """Use ``membership``; what is known of the followers in ``kept`` stays."""
+        """Set the membership, preserving the progress of the followers in ``kept``."""
         before = self.progress
         self.membership = membership
         self.conf = membership.conf_state()
@@ -425,8 +425,8 @@ class Core:
         config = self.config
         inflights = Inflights(config.inflight_max, config.inflight_bytes_max)
         if fresh:
-            # Probe a newcomer at our last entry, and give it time to answer before it counts as
-            # inactive.
+            # Probe a new member at our last entry. Mark it active, so that it has time to respond before the next
+            # quorum check.
             progress = Progress(Index(max(self.log.last, 1)), inflights)
             progress.active = True
             return progress
@@ -435,9 +435,9 @@ class Core:
             progress.match = self.log.last
         return progress
 
-    # -------------------------------------------------------------- progress of the host
+    # -------------------------------------------------------------- feedback from the host
     def applied_to(self, index: Index, count: int, size: int) -> None:
-        """Note that the machine has all up to ``index``: ``count`` entries, ``size`` bytes more."""
+        """Record that ``count`` more entries, of ``size`` bytes in total, were applied, up to ``index``."""
         self.log.applied_to(index, size + count * ENTRY_OVERHEAD_BYTES)
         self.uncommitted_bytes = max(0, self.uncommitted_bytes - size)
         if (
@@ -446,13 +446,13 @@ class Core:
             and self.membership.is_joint
             and index >= self.pending_conf_index
         ):
-            # Refused while leadership is handed over, and to a leader that was removed: then it is
-            # tried again with the next entry, here or by the next leader.
+            # Dropped during a leadership transfer, or if this leader was removed. In that case this leader or the
+            # next one retries after the next applied entry.
             with suppress(ProposalDropped):
                 self.pending_conf_index = self.propose(EntryKind.CONF, ConfChange().encode())
 
 
-# Python 3.11 looks a member of an enum up several times slower than a global.
+# On Python 3.11, looking up an enum member is several times slower than looking up a global.
 _LEADER: Final = Role.LEADER
 _FOLLOWER: Final = Role.FOLLOWER
 _AFTER_SYNC: Final = frozenset(
@@ -460,7 +460,7 @@ _AFTER_SYNC: Final = frozenset(
         MessageType.APPEND_RESPONSE,
         MessageType.VOTE_RESPONSE,
         MessageType.PRE_VOTE_RESPONSE,
-        # A request shows the own log to voters, so that log must survive a crash as well.
+        # A vote request advertises the candidate's log, so that log must survive a crash too.
         MessageType.VOTE,
         MessageType.PRE_VOTE,
     }

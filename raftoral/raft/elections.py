@@ -1,10 +1,10 @@
-"""Who leads: campaigns, votes, and a leader's doubt in itself.
+"""Leader election: campaigning, voting and the leader's quorum check.
 
-Owns the rules for standing, voting and giving up; the state is the core's. The rules it keeps: one
-vote a term, and only for a log that is at least as good as the own one.
+The functions operate on the state in `Core`. Invariant: a member votes at most once per term, and only for a
+candidate whose log is at least as up to date as its own.
 
-Source: Raft paper, sections 5.2 and 5.4.1; thesis sections 3.10 (transfer), 4.2.3, 6.2 (a leader
-without a quorum steps down) and 9.6 (pre-vote).
+Source: Raft paper, sections 5.2 and 5.4.1; thesis sections 3.10 (transfer), 4.2.3, 6.2 (a leader without a quorum
+steps down) and 9.6 (pre-vote).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from raftoral.raft.messages import Message
 
 TRANSFER: Final = b"transfer"
-"""The context of a vote request that a leader caused; it is granted even within its lease."""
+"""Context of a vote request caused by a leadership transfer. Such a request overrides the leader's lease."""
 
 
 class Campaign(Enum):
-    """Why and how a member stands for election."""
+    """The kind of campaign."""
 
     PRE_ELECTION = "pre-election"
     ELECTION = "election"
@@ -35,7 +35,7 @@ class Campaign(Enum):
 
 
 def hup(core: Core, campaign: Campaign) -> None:
-    """Stand for election, unless this member leads, must not lead or cannot."""
+    """Start a campaign, unless this member is already the leader or is not eligible."""
     if core.is_leader or not core.may_lead or not core.is_promotable:
         return
     if core.log.has_unapplied_conf_change():
@@ -46,7 +46,7 @@ def hup(core: Core, campaign: Campaign) -> None:
 
 
 def run(core: Core, campaign: Campaign) -> None:
-    """Become a candidate of the kind and ask every voter."""
+    """Become a candidate or pre-candidate and request a vote from every voter."""
     if campaign is Campaign.PRE_ELECTION:
         core.become_pre_candidate()
         request, answer = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE
@@ -71,9 +71,9 @@ def run(core: Core, campaign: Campaign) -> None:
 
 
 def on_vote_request(core: Core, message: Message) -> None:
-    """Grant or refuse a vote or a pre-vote.
+    """Grant or reject a vote or a pre-vote.
 
-    Learners are asked and answer too: they may be voters already and not know it yet.
+    Learners vote too: they may have been promoted without having applied the change yet.
     """
     is_pre_vote = message.type is MessageType.PRE_VOTE
     answer = MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE
@@ -83,14 +83,14 @@ def on_vote_request(core: Core, message: Message) -> None:
         or (is_pre_vote and message.term > core.term)
     )
     if may_vote and core.log.is_up_to_date(message.index, message.log_term):
-        # In the term of the request: a pre-vote's is ahead of ours.
+        # Respond in the request's term, which for a pre-vote is ahead of ours.
         core.send(answer, message.from_, term=message.term)
         if not is_pre_vote:
             core.election_elapsed = 0
             core.vote = message.from_
     else:
-        # What is committed here helps a candidate that may have the entries and not know it. Who
-        # can stand for election itself needs not say it: as leader it tells everyone.
+        # Include our commit index: the candidate may have the entries without knowing that they are committed. A
+        # member that can campaign itself omits it, because it will announce the index once it is the leader.
         can_lead = core.may_lead and core.is_promotable
         commit = NO_INDEX if can_lead else core.log.committed
         core.send(
@@ -103,18 +103,18 @@ def on_vote_request(core: Core, message: Message) -> None:
 
 
 def step_candidate(core: Core, message: Message) -> None:
-    """Take a message as candidate or pre-candidate, of the own term."""
+    """Process a message of the current term as a candidate or pre-candidate."""
     match message.type:
         case MessageType.VOTE_RESPONSE if core.role is Role.CANDIDATE:
             on_vote_response(core, message)
         case MessageType.PRE_VOTE_RESPONSE if core.role is Role.PRE_CANDIDATE:
             on_vote_response(core, message)
         case _:
-            pass  # An answer to another candidacy, or a request that only others can serve.
+            pass  # A response to an earlier campaign, or a request that a candidate cannot serve.
 
 
 def on_vote_response(core: Core, message: Message) -> None:
-    """Count one answer; the first of a voter stands."""
+    """Record a vote and act on the result. Only a voter's first response counts."""
     if message.reject and message.commit > core.log.committed and _learn_commit(core, message):
         return
     core.votes.setdefault(message.from_, not message.reject)
@@ -134,10 +134,10 @@ def on_vote_response(core: Core, message: Message) -> None:
 
 
 def _learn_commit(core: Core, message: Message) -> bool:
-    """Take the commit index of a refusal; True if that ends the candidacy.
+    """Adopt the commit index from a rejected vote. Return True if that ends the campaign.
 
-    A membership change may have made this node's vote enough, and all who could tell it by other
-    means may have been removed by that very change.
+    A committed membership change may have made this member's own vote sufficient, while removing every member
+    that could have announced the commit in another way.
     """
     if not core.log.matches(message.commit, message.log_term):
         return False
@@ -149,7 +149,7 @@ def _learn_commit(core: Core, message: Message) -> bool:
 
 
 def check_quorum(core: Core) -> None:
-    """Step down as leader unless a quorum was heard since the last check."""
+    """Step down unless a quorum has been active since the last check."""
     active = {node: progress.active for node, progress in core.progress.items()}
     active[core.id] = True
     membership = core.membership

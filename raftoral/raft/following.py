@@ -1,7 +1,7 @@
-"""What a follower does with its leader's messages.
+"""The follower's side of replication, snapshots, leadership transfer and reads.
 
-Owns the follower's side of replication, snapshots, transfer and reads. The rule it keeps: the log
-changes only behind `committed`, and an answer never claims more than was taken.
+Invariants: only entries after `committed` are ever replaced, and a response never acknowledges more than was
+appended.
 
 Source: Raft paper, sections 5.3 and 7; thesis sections 3.10 and 6.4.
 """
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def step_follower(core: Core, message: Message) -> None:
-    """Take a message as follower, of the own term."""
+    """Process a message of the current term as a follower."""
     match message.type:
         case MessageType.APPEND:
             _hear(core, message)
@@ -33,7 +33,7 @@ def step_follower(core: Core, message: Message) -> None:
         case MessageType.HEARTBEAT:
             _hear(core, message)
             core.log.commit_to(message.commit)
-            # Only a leader that was removed and still leads wants to know who has heard of it.
+            # The commit index is only needed by a removed leader that is waiting to step down.
             hand_over = core.config.on_removal is OnRemoval.HAND_OVER
             core.send(
                 MessageType.HEARTBEAT_RESPONSE,
@@ -45,12 +45,12 @@ def step_follower(core: Core, message: Message) -> None:
             _hear(core, message)
             on_snapshot(core, message)
         case MessageType.TIMEOUT_NOW:
-            # No pre-vote: the leader asked for it, so nobody is disturbed.
+            # Skip the pre-vote: the leader requested this election, so it disrupts nothing.
             elections.hup(core, elections.Campaign.TRANSFER)
         case MessageType.READ_INDEX_RESPONSE:
             core.read_states.append(ReadState(message.index, message.context))
         case _:
-            pass  # A late answer, or a request for a leader; who asked asks again.
+            pass  # A late response, or a request meant for the leader. The sender will retry.
 
 
 def _hear(core: Core, message: Message) -> None:
@@ -59,7 +59,7 @@ def _hear(core: Core, message: Message) -> None:
 
 
 def on_append(core: Core, message: Message) -> None:
-    """Take the entries if they fit, else say where the logs may agree."""
+    """Append the entries if the logs match. Otherwise reject, with a hint of where they may match."""
     log = core.log
     if message.index < log.committed:
         _check_committed(log, message)
@@ -69,7 +69,7 @@ def on_append(core: Core, message: Message) -> None:
     if last_new is not None:
         core.send(MessageType.APPEND_RESPONSE, message.from_, index=last_new)
         return
-    # The leader has no higher term than log_term up to there, so skip ours that are higher.
+    # Up to that index the leader has no term above log_term, so skip our entries with higher terms.
     hint, term = log.find_conflict_by_term(Index(min(message.index, log.last)), message.log_term)
     core.send(
         MessageType.APPEND_RESPONSE,
@@ -84,7 +84,7 @@ def on_append(core: Core, message: Message) -> None:
 def _check_committed(log: RaftLog, message: Message) -> None:
     """Raise `CorruptionError` if the leader lacks an entry that is committed here.
 
-    Where the last of the common entries is equal, those before it are (5.3).
+    Comparing the last shared entry is enough: if it matches, so do all earlier entries (5.3).
     """
     index, term = message.index, message.log_term
     if common := message.entries[: log.committed - index]:
@@ -98,7 +98,7 @@ def _check_committed(log: RaftLog, message: Message) -> None:
 
 
 def on_snapshot(core: Core, message: Message) -> None:
-    """Take the snapshot if it is news, and say how far the log reaches now."""
+    """Restore the snapshot if it is needed, and respond with the index that the log now reaches."""
     if message.snapshot is None:
         raise PeerError("a SNAPSHOT message carries a snapshot")
     restored = restore(core, message.snapshot)
@@ -107,7 +107,7 @@ def on_snapshot(core: Core, message: Message) -> None:
 
 
 def wants_snapshot(core: Core, snapshot: Snapshot) -> bool:
-    """Whether `restore` would replace the log: news, for this member, that the log lacks."""
+    """Return whether the snapshot includes this member and covers entries that the log lacks."""
     meta = snapshot.meta
     if meta.index <= core.log.committed or core.id not in meta.conf.members():
         return False
@@ -115,11 +115,13 @@ def wants_snapshot(core: Core, snapshot: Snapshot) -> bool:
 
 
 def restore(core: Core, snapshot: Snapshot) -> bool:
-    """Replace log and membership by those of ``snapshot``; False if it was not needed."""
+    """Replace the log and membership with those of ``snapshot``. Return False if it was not needed."""
     meta = snapshot.meta
     if not wants_snapshot(core, snapshot):
         if meta.index > core.log.committed and core.log.matches(meta.index, meta.term):
-            core.log.commit_to(meta.index)  # All of it is here: it only proves the commit.
+            core.log.commit_to(
+                meta.index
+            )  # We have all its entries; just advance the commit index.
         return False
     core.log.restore(snapshot)
     core.switch_membership(Change(Membership.of(meta.conf), kept=frozenset()))

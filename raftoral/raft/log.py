@@ -1,9 +1,10 @@
-"""The log as the core sees it: what is stored, and behind it what is not stored yet.
+"""The Raft log: stored entries followed by an unstable tail in memory.
 
-Owns the indexes `committed`, `applied` and `stable` and the entries that are still in memory. Never
-writes: whoever takes a `Ready` stores its entries and tells so by `stored_to`. The rule it keeps: a
-committed entry is never replaced. Entries stay in memory for a while after they were stored and
-applied, so that sending them to a follower reads no disk.
+`RaftLog` tracks the `committed`, `applied` and `stable` indexes. It never writes: the host stores the entries of
+each `Ready` and reports back through `stored_to`. Recent entries stay in memory after they are stored and
+applied, so that sending them to a follower needs no disk read.
+
+Invariant: a committed entry is never replaced.
 
 Source: Raft paper, sections 5.3 and 5.4; thesis section 10.2.1.
 """
@@ -23,34 +24,34 @@ if TYPE_CHECKING:
 
 NO_LIMIT: Final = NUMBER_MAX
 ENTRY_OVERHEAD_BYTES: Final = 16
-"""What an entry counts beyond its data where bytes are limited."""
+"""Bytes that each entry counts towards size limits, in addition to its data."""
 
 
 class CompactedError(LookupError):
-    """The entry is gone: a snapshot stands for it."""
+    """The entry was compacted into a snapshot."""
 
 
 class MissingError(LookupError):
-    """The entry is not there (yet)."""
+    """The index is past the end of the log."""
 
 
 class SnapshotNotReadyError(LookupError):
-    """No snapshot can be had just now; ask again later."""
+    """The snapshot is temporarily unavailable; retry later."""
 
 
 class LogReader(Protocol):
-    """Read access to one group's stored log; what was appended is readable at once."""
+    """Read access to one group's stored log. Appended entries must be readable immediately."""
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return what was stored before the start; the configuration is that of `applied`."""
+        """Return the stored hard state, and the configuration as of the applied index."""
         ...
 
     def first_index(self) -> Index:
-        """Return the first index that is still there, or would be if any were."""
+        """Return the first index that has not been compacted, even if the log is empty."""
         ...
 
     def last_index(self) -> Index:
-        """Return the last index; one less than `first_index` if no entry is there."""
+        """Return the last index, or ``first_index() - 1`` if the log is empty."""
         ...
 
     def term(self, index: Index) -> Term:
@@ -61,27 +62,27 @@ class LogReader(Protocol):
         ...
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return the entries of [low, high), cut to ``bytes_max`` of data but at least one.
+        """Return the entries in [low, high), limited to ``bytes_max`` of data but at least one.
 
-        Raises `CompactedError` if ``low`` is below the first, `MissingError` if ``high - 1`` is
-        above the last.
+        Raises `CompactedError` if ``low`` is before the first index, and `MissingError` if ``high - 1`` is after
+        the last.
         """
         ...
 
     def snapshot(self) -> Snapshot:
-        """Return the newest snapshot, with or without its data; `SnapshotNotReadyError`."""
+        """Return the newest snapshot, with or without its data. May raise `SnapshotNotReadyError`."""
         ...
 
 
 class RaftLog:
-    """The whole log of one group: a reader of the stored part and the tail in memory.
+    """The complete log of one group: a reader for the stored part, plus the tail in memory.
 
-    ``applied`` is what the state machine has; ``kept_bytes_max`` bounds the data of stored and
-    applied entries that stay in memory. With ``stored_only`` no entry is applied before it is on the
-    own disk, which matters only where a `Ready` need not be done before the next.
+    ``applied`` is the last index that the state machine has applied. ``kept_bytes_max`` limits the size of the
+    stored and applied entries that stay in memory. With ``stored_only``, an entry is not applied until it is on
+    the local disk; this matters only if `Ready` batches are pipelined.
 
-    ``handed`` and ``applying`` are ahead of `stable` and `applied` by what a `Ready` holds that is
-    not done yet.
+    ``handed`` and ``applying`` are like `stable` and `applied`, but include the entries of `Ready` batches that
+    are still being processed.
     """
 
     __slots__ = (
@@ -112,14 +113,14 @@ class RaftLog:
         self.applying: Index = self.applied
         self.applying_bytes = 0
         self._waits = False
-        """Whether what follows `applying` is too large to go beside it."""
+        """Whether the entry after `applying` is too large to be applied along with those in flight."""
         self.committed: Index = self.applied
         self.last: Index = reader.last_index()
         self.stable: Index = self.last
         self.handed: Index = self.last
         self.pending_snapshot: Snapshot | None = None
         self.snapshot_handed = False
-        # Entries from _kept_first to `last`, in order; those above `stable` are nowhere else.
+        # The entries from _kept_first to `last`, in order. Those after `stable` exist only here.
         self._kept: list[Entry] = []
         self._kept_first: Index = Index(self.last + 1)
         self._kept_bytes = 0
@@ -129,7 +130,7 @@ class RaftLog:
                 f"the state machine has applied entry {self.applied}, the log ends at {self.last}"
             )
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- reading
     def first_index(self) -> Index:
         """Return the first index that has not been compacted."""
         if self.pending_snapshot is not None:
@@ -137,7 +138,7 @@ class RaftLog:
         return self._reader.first_index()
 
     def term(self, index: Index) -> Term:
-        """Return the term at ``index``; `CompactedError` or `MissingError` if nobody knows."""
+        """Return the term at ``index``. Raises `CompactedError` or `MissingError` outside the log."""
         if self._kept_first <= index <= self.last:
             return self._kept[index - self._kept_first].term
         if index > self.last:
@@ -158,7 +159,7 @@ class RaftLog:
 
     @property
     def last_term(self) -> Term:
-        """The term of the last entry, or of the snapshot before the first."""
+        """The term of the last entry, or of the snapshot if the log is empty."""
         return self._kept[-1].term if self._kept else self.term(self.last)
 
     def matches(self, index: Index, term: Term) -> bool:
@@ -169,15 +170,15 @@ class RaftLog:
             return False
 
     def is_up_to_date(self, index: Index, term: Term) -> bool:
-        """Whether a log that ends with (index, term) is at least as good as this one (5.4.1)."""
+        """Whether a log ending at (index, term) is at least as up to date as this one (5.4.1)."""
         own = self.last_term
         return term > own or (term == own and index >= self.last)
 
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """Return the last place up to ``index`` whose term is at most ``term``, and its term.
+        """Return the last index up to ``index`` whose term is at most ``term``, and that index's term.
 
-        Logs that differ at a place differ from the first entry of its term on, so no place of a
-        higher term can be where they agree. The term is 0 if the place was compacted.
+        Logs that differ at an index differ from the first entry of that term onwards, so they cannot match at an
+        entry with a higher term. The returned term is 0 if the index was compacted.
         """
         while index > 0:
             try:
@@ -190,9 +191,9 @@ class RaftLog:
         return index, Term(0)
 
     def slice(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return the entries of [low, high), cut to ``bytes_max`` but at least one.
+        """Return the entries in [low, high), limited to ``bytes_max`` but at least one.
 
-        Raises `CompactedError` or `MissingError` where ``low`` or ``high`` is out of the log.
+        Raises `CompactedError` or `MissingError` if ``low`` or ``high`` is outside the log.
         """
         if low >= high:
             return ()
@@ -211,14 +212,14 @@ class RaftLog:
         return _cut((*stored, *self._kept[: high - self._kept_first]), bytes_max)
 
     def unstable(self) -> tuple[Entry, ...]:
-        """Return the entries that are not stored and not on their way to the disk."""
+        """Return the entries that are neither stored nor being written."""
         return tuple(self._kept[self.handed + 1 - self._kept_first :])
 
     def appliable(self, bytes_max: int) -> Index:
-        """Return the last index that may be applied; `applying` if nothing new may.
+        """Return the last index that may be applied now, or `applying` if there is nothing to apply.
 
-        Nothing new may while a snapshot waits to be installed, or while so much is being applied that
-        ``bytes_max`` is reached or the next entry would go beyond it.
+        Applying pauses while a snapshot is pending, and while the entries in flight reach ``bytes_max`` or the
+        next entry would exceed it.
         """
         if self.pending_snapshot is not None or self._waits:
             return self.applying
@@ -227,7 +228,7 @@ class RaftLog:
         return max(self._ripe(), self.applying)
 
     def _ripe(self) -> Index:
-        """Return the last index that a machine may have, were there no bounds."""
+        """Return the last index that may be applied, ignoring size limits."""
         return min(self.committed, self.stable) if self._stored_only else self.committed
 
     def next_committed(self, bytes_max: int) -> Sequence[Entry]:
@@ -238,7 +239,7 @@ class RaftLog:
         return self.slice(Index(self.applying + 1), high, bytes_max - self.applying_bytes)
 
     def has_unapplied_conf_change(self) -> bool:
-        """Whether a committed change of the membership waits to be applied."""
+        """Whether the log has a committed membership change that is not applied yet."""
         low, high = Index(self.applied + 1), Index(self.committed + 1)
         while low < high:
             page = self.slice(low, high, 1 << 20)
@@ -248,14 +249,14 @@ class RaftLog:
         return False
 
     def snapshot(self) -> Snapshot:
-        """Return the snapshot for a follower that is too far behind."""
+        """Return the snapshot to send to a follower that needs compacted entries."""
         if self.pending_snapshot is not None:
             return self.pending_snapshot
         return self._reader.snapshot()
 
-    # -------------------------------------------------------------- growing
+    # -------------------------------------------------------------- appending
     def append(self, entry: Entry) -> None:
-        """Add ``entry`` behind the last one."""
+        """Append ``entry`` to the log."""
         self._kept.append(entry)
         self._kept_bytes += len(entry.data) + ENTRY_OVERHEAD_BYTES
         self.last = entry.index
@@ -263,10 +264,12 @@ class RaftLog:
     def maybe_append(
         self, prev_index: Index, prev_term: Term, entries: tuple[Entry, ...], commit: Index
     ) -> Index | None:
-        """Take a leader's entries if the one before them is ours; return their last index.
+        """Append a leader's entries if the log matches at ``prev_index``.
 
-        Entries that are here already change nothing; the first that differs replaces all from its
-        place on. ``commit`` counts up to the last of ``entries``. None means: no match.
+        Entries that are already present are skipped. The first conflicting entry replaces everything from its
+        index onwards. The commit index advances to ``commit``, but not past the last of ``entries``.
+
+        Returns the index of the last of ``entries``, or None if the log does not match.
         """
         if not self.matches(prev_index, prev_term):
             return None
@@ -280,7 +283,7 @@ class RaftLog:
         return last_new
 
     def commit_to(self, index: Index) -> None:
-        """Raise `committed` to ``index``; a lower one changes nothing."""
+        """Advance `committed` to ``index``. A lower index is ignored."""
         if index <= self.committed:
             return
         if index > self.last:
@@ -292,7 +295,7 @@ class RaftLog:
         self.committed = index
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Forget every entry: ``snapshot`` stands for all of them, once it is installed."""
+        """Discard all entries in favour of ``snapshot``, which stays pending until it is installed."""
         index = snapshot.meta.index
         self.pending_snapshot, self.snapshot_handed = snapshot, False
         self._kept, self._kept_bytes, self._kept_first = [], 0, Index(index + 1)
@@ -300,12 +303,12 @@ class RaftLog:
 
     @property
     def storage_is_ahead(self) -> bool:
-        """Whether a snapshot that is newer than what was applied is in the storage already."""
+        """Whether the storage already holds a snapshot that is newer than the applied index."""
         return self._reader.first_index() - 1 > self.applied
 
-    # -------------------------------------------------------------- settling
+    # -------------------------------------------------------------- feedback from the host
     def hand_out(self, committed: Sequence[Entry]) -> None:
-        """Note that a `Ready` holds all that is not stored, and ``committed``."""
+        """Record that a `Ready` now holds all unstable entries, and ``committed`` for applying."""
         self.handed = self.last
         self.snapshot_handed = self.pending_snapshot is not None
         if committed:
@@ -315,13 +318,13 @@ class RaftLog:
                 self._waits = self.applying < self._ripe()
 
     def stored_to(self, index: Index, term: Term) -> None:
-        """Note that the entries up to ``index`` are on disk, unless they were replaced since."""
+        """Mark the entries up to ``index`` as stable, unless they have been replaced since."""
         if index > self.stable and self.matches(index, term):
             self.stable = index
             self.handed = max(self.handed, index)
 
     def snapshot_installed(self, index: Index) -> None:
-        """Note that the snapshot at ``index`` is on disk and in the state machine."""
+        """Record that the snapshot at ``index`` is on disk and in the state machine."""
         pending = self.pending_snapshot
         if pending is not None and pending.meta.index == index:
             self.pending_snapshot, self.snapshot_handed = None, False
@@ -329,9 +332,9 @@ class RaftLog:
         self.applying = max(self.applying, index)
 
     def applied_to(self, index: Index, size: int = 0) -> None:
-        """Note that the state machine has everything up to ``index``, and forget old entries.
+        """Advance the applied index to ``index`` and evict old entries from memory.
 
-        ``size`` counts the bytes of the entries that were not applied before.
+        ``size`` is the size in bytes of the newly applied entries.
         """
         assert self.applied <= index <= self.committed, (self.applied, index, self.committed)
         self.applied = index
@@ -344,7 +347,7 @@ class RaftLog:
             return
         free = min(index, self.stable) + 1 - self._kept_first
         count = 0
-        # An eighth more than is needed, so that most entries cost nothing here.
+        # Evict an extra eighth, so that most calls have nothing to evict.
         while count < free and 8 * self._kept_bytes > 7 * self._kept_bytes_max:
             self._kept_bytes -= len(self._kept[count].data) + ENTRY_OVERHEAD_BYTES
             count += 1
@@ -367,7 +370,7 @@ class RaftLog:
         self.last = entries[-1].index
 
     def _cut_off(self, index: Index) -> None:
-        """Forget the entries from ``index`` on."""
+        """Discard the entries from ``index`` onwards."""
         if index <= self.committed:
             raise CorruptionError(f"a leader replaces entry {index}, which is committed")
         if index < self._kept_first:
@@ -381,7 +384,7 @@ class RaftLog:
 
 
 def _cut(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:
-    """Return as many of ``entries`` as fit into ``bytes_max``, at least the first."""
+    """Return the longest prefix of ``entries`` within ``bytes_max``, but at least one entry."""
     taken: list[Entry] = []
     room = bytes_max
     for entry in entries:

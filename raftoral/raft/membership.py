@@ -1,9 +1,9 @@
-"""Who votes, who learns, and how one membership becomes the next.
+"""Group membership and the legal changes to it, including joint consensus.
 
-Owns `Membership`, one or two joint configurations, and the three legal steps between memberships:
-a simple change of at most one voter, entering a joint configuration, leaving it. Pure: a step
-returns the new membership or raises `ConfChangeError`. The rule it keeps: any majority of the old
-and any of the new membership share a voter.
+There are three kinds of change: a simple change of at most one voter, entering a joint configuration, and leaving
+it. Each is a pure function that returns the new membership or raises `ConfChangeError`.
+
+Invariant: any majority of the old membership and any majority of the new one share a voter.
 
 Source: Raft paper, section 6; thesis chapter 4.
 """
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 
 class ConfChangeError(UsageError):
-    """The membership cannot change like this."""
+    """The membership change is not legal."""
 
     code = "conf_change"
 
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Voters and learners; `outgoing` is not empty while two configurations are joint."""
+    """The voters and learners of a group. `outgoing` is non-empty in a joint configuration."""
 
     voters: frozenset[NodeId] = frozenset()
     outgoing: frozenset[NodeId] = frozenset()
@@ -41,7 +41,7 @@ class Membership:
 
     @classmethod
     def of(cls, conf: ConfState) -> Membership:
-        """Return the membership that ``conf`` stored."""
+        """Build a membership from its stored form."""
         return cls(
             frozenset(conf.voters),
             frozenset(conf.voters_outgoing),
@@ -51,7 +51,7 @@ class Membership:
         )
 
     def conf_state(self) -> ConfState:
-        """Return the form to store."""
+        """Return the stored form."""
         return ConfState(
             tuple(sorted(self.voters)),
             tuple(sorted(self.learners)),
@@ -62,26 +62,26 @@ class Membership:
 
     @property
     def is_joint(self) -> bool:
-        """Whether two configurations decide together."""
+        """Whether this is a joint configuration."""
         return bool(self.outgoing)
 
     @property
     def all_voters(self) -> frozenset[NodeId]:
-        """Everyone who votes in either configuration."""
+        """The voters of both configurations."""
         return self.voters | self.outgoing
 
     @property
     def members(self) -> frozenset[NodeId]:
-        """Everyone whom the leader sends entries to."""
+        """All nodes that the leader replicates to."""
         return self.voters | self.outgoing | self.learners
 
     def is_singleton(self, node: NodeId) -> bool:
-        """Whether ``node`` alone decides."""
+        """Whether ``node`` is the only voter."""
         return self.voters == {node} and not self.outgoing
 
-    # -------------------------------------------------------------- steps
+    # -------------------------------------------------------------- changes
     def apply(self, change: ConfChange) -> Change:
-        """Return the step that a change asks for, simple or through a joint configuration."""
+        """Return the result of ``change``: a simple change, or entering or leaving a joint configuration."""
         if change.leaves_joint:
             return self.leave_joint()
         if change.enters_joint:
@@ -89,7 +89,7 @@ class Membership:
         return self.simple(change.changes)
 
     def simple(self, changes: Iterable[tuple[ConfOp, NodeId]]) -> Change:
-        """Return the step that changes at most one voter."""
+        """Change at most one voter, without a joint configuration."""
         if self.is_joint:
             raise ConfChangeError("can't apply simple config change in joint config")
         change = _changed(self, changes)
@@ -98,7 +98,7 @@ class Membership:
         return change
 
     def enter_joint(self, changes: Iterable[tuple[ConfOp, NodeId]], *, auto_leave: bool) -> Change:
-        """Return the step after which the old and the new voters decide together."""
+        """Enter a joint configuration, which needs majorities of both the old and the new voters."""
         if self.is_joint:
             raise ConfChangeError("config is already joint")
         if not self.voters:
@@ -107,7 +107,7 @@ class Membership:
         return replace(change, membership=replace(change.membership, auto_leave=auto_leave))
 
     def leave_joint(self) -> Change:
-        """Return the step after which the new voters decide alone."""
+        """Leave the joint configuration, keeping only the new voters."""
         if not self.is_joint:
             raise ConfChangeError("can't leave a non-joint config")
         after = Membership(self.voters, learners=self.learners | self.learners_next)
@@ -116,9 +116,9 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A legal step: the membership after it, and which members the leader goes on to know.
+    """The result of a legal change: the new membership, and the members whose progress is kept.
 
-    A member that is not in ``kept`` is new, or was removed and added again: nothing is known of it.
+    A member that is not in ``kept`` is new, or was removed and added again, so its progress is unknown.
     """
 
     membership: Membership
@@ -126,7 +126,7 @@ class Change:
 
 
 class _Draft:
-    """A membership while single changes are applied to it, one after the other."""
+    """A mutable membership, to which single changes are applied in order."""
 
     def __init__(self, before: Membership) -> None:
         self.before = before
@@ -149,7 +149,7 @@ class _Draft:
         elif node not in self.learners:
             self.voters.discard(node)
             self.learners_next.discard(node)
-            # Who votes in the outgoing configuration becomes a learner when that is left.
+            # A voter of the outgoing configuration becomes a learner only when the joint one is left.
             later = node in self.before.outgoing
             (self.learners_next if later else self.learners).add(node)
 

@@ -1,9 +1,8 @@
-"""What travels between Raft cores and what must survive a crash.
+"""Raft messages and persistent state: entries, hard state, configurations and snapshots.
 
-Owns the entry, the hard state, the configuration, the snapshot and the one message type of the
-protocol, which are also their forms on the wire. Never decides anything: a `Message` that passes
-`check` is well formed, not wise. The rule it keeps: nothing a peer sends reaches the core before
-the bounds of its every field were checked; the types were by whoever read it.
+These types are also the wire format. The decoder checks the field types of a peer's message, and `check` checks
+their bounds; no message reaches the core without both. `check` verifies only that a message is well formed, not
+that it makes sense in the protocol.
 
 Source: Raft paper, figure 2; the message types are those of etcd's Raft.
 """
@@ -18,37 +17,37 @@ from raftoral.errors import CorruptionError, PeerError
 from raftoral.ids import NOBODY, Index, NodeId, Term
 
 NUMBER_MAX: Final = 2**63 - 1
-"""The largest term, index or node id; what a signed 64-bit number holds."""
+"""The largest term, index or node id: the maximum of a signed 64-bit integer."""
 
 NO_TERM: Final = Term(0)
 NO_INDEX: Final = Index(0)
 CONTEXT_BYTES_MAX: Final = 1024
 MEMBERS_MAX: Final = 1024
-"""How many nodes a configuration or a change of one may name."""
+"""The maximum number of nodes in a configuration or a configuration change."""
 
 
 # ------------------------------------------------------------------ the log
 class EntryKind(IntEnum):
-    """Who reads an entry: the state machine or the core."""
+    """The kind of a log entry: a command for the state machine, or a configuration change."""
 
     NORMAL = 0
     CONF = 1
 
 
 class Entry(NamedTuple):
-    """One place of the log. ``data`` is opaque to the core unless ``kind`` is CONF.
+    """A log entry. ``data`` is opaque to the core unless ``kind`` is CONF.
 
     A NORMAL entry without data is the first entry of a new leader.
     """
 
     term: Term
-    index: Index  # type: ignore[assignment]  # an entry is a record, nobody searches in it
+    index: Index  # type: ignore[assignment]  # shadows tuple.index, which is never used
     kind: EntryKind
     data: bytes
 
 
 class HardState(NamedTuple):
-    """What a node must have stored before anyone may act on what it says."""
+    """The state that a member must persist before it responds to messages."""
 
     term: Term = NO_TERM
     vote: NodeId = NOBODY
@@ -58,10 +57,10 @@ class HardState(NamedTuple):
 # ------------------------------------------------------------------ membership
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """Who votes and who learns, as stored beside a snapshot; each tuple is sorted.
+    """The stored form of a group's membership, kept with each snapshot. Each tuple is sorted.
 
-    ``voters_outgoing`` is not empty while two configurations are joint; ``learners_next`` become
-    learners when the joint one is left, which the leader does by itself if ``auto_leave``.
+    ``voters_outgoing`` is non-empty in a joint configuration. ``learners_next`` become learners when the joint
+    configuration is left, which the leader does automatically if ``auto_leave`` is set.
     """
 
     voters: tuple[NodeId, ...] = ()
@@ -71,11 +70,11 @@ class ConfState:
     auto_leave: bool = False
 
     def members(self) -> frozenset[NodeId]:
-        """Return every node that this configuration sends entries to."""
+        """Return all nodes that the leader replicates to."""
         return frozenset(self.voters + self.learners + self.voters_outgoing)
 
     def to_wire(self) -> list[object]:
-        """Return the plain form: four lists and 0 or 1."""
+        """Return the wire form: four lists and 0 or 1."""
         return [
             list(self.voters),
             list(self.learners),
@@ -86,7 +85,7 @@ class ConfState:
 
     @classmethod
     def from_wire(cls, wire: object) -> ConfState:
-        """Return the configuration of a plain form; `PeerError` if it is none."""
+        """Decode the wire form. Raises `PeerError` if it is malformed."""
         if not isinstance(wire, list) or len(wire) != 5:
             raise PeerError("a configuration is a list of 5")
         return cls(
@@ -95,10 +94,10 @@ class ConfState:
 
 
 class Transition(IntEnum):
-    """How a configuration change of several nodes goes through the joint configuration."""
+    """Specifies whether a change uses a joint configuration, and how that is left."""
 
     AUTO = 0
-    """A single node: simple step. More: joint, left automatically."""
+    """A simple change for a single node. For several nodes, joint and left automatically."""
 
     IMPLICIT = 1
     """Joint, left automatically."""
@@ -108,7 +107,7 @@ class Transition(IntEnum):
 
 
 class ConfOp(IntEnum):
-    """What happens to one node."""
+    """The change to apply to one node."""
 
     ADD_VOTER = 0
     REMOVE = 1
@@ -118,9 +117,9 @@ class ConfOp(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """Steps to another membership; one without changes leaves a joint configuration.
+    """A membership change. One without ``changes`` leaves a joint configuration.
 
-    ``context`` is for whoever proposed it (an address, say) and travels along.
+    ``context`` is opaque data for the proposer's use, such as an address.
     """
 
     changes: tuple[tuple[ConfOp, NodeId], ...] = ()
@@ -139,11 +138,11 @@ class ConfChange:
 
     @property
     def auto_leave(self) -> bool:
-        """Whether the joint configuration it enters is left by the leader alone."""
+        """Whether the leader leaves the resulting joint configuration automatically."""
         return self.transition is not Transition.EXPLICIT
 
     def encode(self) -> bytes:
-        """Return the data of a CONF entry; empty for a change that only leaves."""
+        """Return the data of a CONF entry. It is empty for a change that only leaves a joint configuration."""
         if self == ConfChange():
             return b""
         parts = [bytes([self.transition]), len(self.changes).to_bytes(2, "big")]
@@ -152,7 +151,7 @@ class ConfChange:
 
     @classmethod
     def decode(cls, data: bytes) -> ConfChange:
-        """Return the change that `encode` wrote; `CorruptionError` for other bytes."""
+        """Decode the output of `encode`. Raises `CorruptionError` if it is malformed."""
         if not data:
             return cls()
         try:
@@ -172,7 +171,7 @@ class ConfChange:
 # ------------------------------------------------------------------ snapshots
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """Which prefix of the log a snapshot stands for: all entries up to ``index``."""
+    """Identifies the log prefix that a snapshot replaces: all entries up to ``index``."""
 
     index: Index
     term: Term
@@ -181,7 +180,7 @@ class SnapshotMeta:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state behind ``meta.index``; ``data`` is empty where the state travels on its own."""
+    """The state as of ``meta.index``. ``data`` is empty if the state is streamed separately."""
 
     meta: SnapshotMeta
     data: bytes = b""
@@ -189,7 +188,7 @@ class Snapshot:
 
 # ------------------------------------------------------------------ messages
 class MessageType(IntEnum):
-    """What a message asks or answers. The numbers are the wire's; gaps are etcd's local ones."""
+    """The type of a message. The numbers are the wire format; the gaps are etcd's local message types."""
 
     APPEND = 3
     APPEND_RESPONSE = 4
@@ -207,11 +206,11 @@ class MessageType(IntEnum):
 
 
 class Message(NamedTuple):
-    """One message of the protocol; which fields count depends on ``type``.
+    """A Raft message. Which fields are meaningful depends on ``type``.
 
-    ``log_term`` and ``index`` name the entry before ``entries`` (APPEND), the candidate's last
-    entry (VOTE), or where two logs last agree (a rejected APPEND_RESPONSE, with ``reject_hint``).
-    ``context`` carries a read request through heartbeats and marks a forced election.
+    ``log_term`` and ``index`` identify the entry before ``entries`` (APPEND), the candidate's last entry (VOTE),
+    or the last point where two logs may match (a rejected APPEND_RESPONSE, with ``reject_hint``). ``context``
+    carries a read request through heartbeats, or marks a vote request of a leadership transfer.
     """
 
     type: MessageType
@@ -228,12 +227,12 @@ class Message(NamedTuple):
     snapshot: Snapshot | None = None
 
 
-# ------------------------------------------------------------------ what a peer may send
+# ------------------------------------------------------------------ validation
 def check(message: Message) -> None:
-    """Raise `PeerError` unless ``message``, whose fields have their types, is well formed.
+    """Raise `PeerError` unless ``message`` is well formed. The field types must already be correct.
 
-    Its numbers are within bounds, and its entries follow each other without a gap, right behind
-    ``index``. A snapshot does not travel as a message.
+    Its numbers must be within bounds, and its entries must be contiguous, starting at ``index + 1``. Snapshots
+    are streamed separately, so a message must not carry one.
     """
     type_, _, _, term, log_term, index, commit, entries, _, hint, context, snapshot = message
     if not 0 <= term | log_term | index | commit | hint <= NUMBER_MAX:
@@ -254,14 +253,14 @@ def check(message: Message) -> None:
             )
 
 
-# ------------------------------------------------------------------ plain forms
+# ------------------------------------------------------------------ wire forms
 def meta_to_wire(meta: SnapshotMeta) -> list[object]:
-    """Return ``meta`` as a list of 3."""
+    """Return the wire form of ``meta``: a list of three items."""
     return [meta.index, meta.term, meta.conf.to_wire()]
 
 
 def meta_from_wire(wire: object) -> SnapshotMeta:
-    """Return the meta data of a plain form; `PeerError` if it is none."""
+    """Decode snapshot metadata from its wire form. Raises `PeerError` if it is malformed."""
     if type(wire) is not list or len(wire) != 3:
         raise PeerError("the meta data of a snapshot is a list of 3")
     index, term, conf = wire

@@ -1,10 +1,9 @@
-"""The door to the core: messages, ticks and proposals in, `Ready` out.
+"""`RawNode`, the interface to the Raft core: messages, ticks and proposals in, `Ready` out.
 
-Owns the hand-over between the core and whoever does its input and output. Never lets anything out
-twice: what a `Ready` holds is gone from the core, and the next one comes after `advance`. The rule
-it keeps: disk before wire, see `Ready`.
+The host does all I/O. Each piece of work appears in exactly one `Ready`, and the next `Ready` is available after
+`advance`. State must reach the disk before the messages that depend on it are sent; see `Ready`.
 
-Source: the shape is that of etcd's RawNode; thesis section 10.2.1 for what may leave early.
+Source: the interface follows etcd's RawNode; thesis section 10.2.1 for what may be sent before the sync.
 """
 
 from __future__ import annotations
@@ -45,23 +44,28 @@ _LEADER: Final = Role.LEADER
 _REPLICATE: Final = ProgressState.REPLICATE
 
 TERM_JUMP_MAX: Final = 2**32
-"""How far ahead a peer's term may be, an election each second for 136 years: behind the highest term
-there is none, so one forged or damaged message could end all elections for ever."""
+"""How far ahead a peer's term may be: one election per second for 136 years.
+
+Terms are bounded, so without this limit one forged or corrupt message could prevent all future elections.
+"""
 
 
 class SoftState(NamedTuple):
-    """What need not be stored: who leads, and what this member is."""
+    """Volatile state that need not be persisted: the current leader and this member's role."""
 
     leader: NodeId
     role: Role
 
 
 class Ready(NamedTuple):
-    """What the core wants done, in this order, before `RawNode.advance`.
+    """A batch of work for the host to process before it calls `RawNode.advance`.
 
-    Disk before wire: ``messages`` may leave at once; then ``snapshot`` is installed, ``entries`` and
-    ``hard_state`` are stored, and synced if ``must_sync``; only then ``messages_after_sync`` leave,
-    and ``committed`` goes to the state machine (a CONF entry also to `apply_conf_change`).
+    The order matters:
+
+    1. Send ``messages``; they need not wait for the disk.
+    2. Install ``snapshot``, store ``entries`` and ``hard_state``, and sync if ``must_sync``.
+    3. Send ``messages_after_sync``.
+    4. Apply ``committed`` to the state machine, passing CONF entries to `apply_conf_change` too.
     """
 
     hard_state: HardState | None
@@ -69,9 +73,9 @@ class Ready(NamedTuple):
     soft_state: SoftState | None
     """None if it did not change."""
     snapshot: Snapshot | None
-    """One to install: it replaces log and machine."""
+    """A snapshot to install. It replaces the log and the state machine."""
     entries: tuple[Entry, ...]
-    """To append; the first may stand on the place of an older one, which goes with all behind it."""
+    """Entries to append. If the first one's index is already stored, truncate the log from there first."""
     committed: Sequence[Entry]
     messages: list[Message]
     messages_after_sync: list[Message]
@@ -79,14 +83,15 @@ class Ready(NamedTuple):
     must_sync: bool
     term: Term
     log_end: tuple[Index, Term] | None
-    """The last place of the log, unless all of it was stored before: see `RawNode.stored`."""
+    """Index and term of the last entry, or None if the whole log was already stable. See `RawNode.stored`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProgressView:
-    """One follower as the leader sees it; ``inflight`` counts unanswered appends.
+    """A copy of one follower's progress, as tracked by the leader.
 
-    ``commit_known`` is the commit index that the follower has confirmed in answers to heartbeats.
+    ``inflight`` counts unacknowledged appends. ``commit_known`` is the commit index that the follower has
+    confirmed in heartbeat responses.
     """
 
     match: Index
@@ -103,7 +108,7 @@ class ProgressView:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A member at one moment; ``progress`` is empty unless it leads."""
+    """The current status of a member. ``progress`` is empty unless it is the leader."""
 
     id: NodeId
     term: Term
@@ -119,15 +124,15 @@ class Status:
 
 
 class RawNode:
-    """One member of one group.
+    """One member of one Raft group.
 
-    ``log`` is what is stored; ``applied`` is the last entry that the state machine has, and
-    ``log.initial_state()`` gives the membership as of that entry.
+    ``log`` reads the stored log. ``applied`` is the last index that the state machine has applied, and
+    ``log.initial_state()`` must return the membership as of that index.
 
-    A host does each `Ready` and calls `advance`. One that is ``pipelined`` may take the next while
-    it writes and applies the last; it never calls `advance`, but `stored` and `applied_all` for each
-    `Ready`, in order; and among ``messages_after_sync`` are then those that this member sends to
-    itself, which are stepped after the sync, before `stored`.
+    A host processes each `Ready` and then calls `advance`. A ``pipelined`` host may take the next `Ready` while
+    it is still writing and applying the previous one. Instead of `advance`, it calls `stored` and `applied_all`
+    for each `Ready`, in order. Its ``messages_after_sync`` also include this member's messages to itself, which
+    it must step after the sync and before `stored`.
     """
 
     def __init__(self, config: Config, log: LogReader, applied: Index = NO_INDEX) -> None:
@@ -140,58 +145,58 @@ class RawNode:
     # -------------------------------------------------------------- state
     @property
     def id(self) -> NodeId:
-        """Who this member is."""
+        """This member's node id."""
         return self._core.id
 
     @property
     def term(self) -> Term:
-        """The term it lives in."""
+        """The current term."""
         return self._core.term
 
     @property
     def leader(self) -> NodeId:
-        """Who leads that term as far as is known; 0 if nobody."""
+        """The leader of the current term, or 0 if it is unknown."""
         return self._core.leader
 
     @property
     def role(self) -> Role:
-        """What this member is in it."""
+        """This member's current role."""
         return self._core.role
 
     @property
     def is_leader(self) -> bool:
-        """Whether it leads."""
+        """Whether this member is the leader."""
         return self._core.role is _LEADER
 
     @property
     def commit(self) -> Index:
-        """The last entry known to be committed."""
+        """The commit index."""
         return self._core.log.committed
 
     @property
     def applied(self) -> Index:
-        """The last entry that the machine has."""
+        """The applied index."""
         return self._core.log.applied
 
     @property
     def conf(self) -> ConfState:
-        """The membership in force."""
+        """The current configuration."""
         return self._core.conf
 
     @property
     def is_member(self) -> bool:
-        """Whether the membership in force names this node."""
+        """Whether this node is in the current configuration."""
         return self._core.id in self._core.progress
 
     @property
     def is_alone(self) -> bool:
-        """Whether it leads a group that has no other member, so that ticks have no effect."""
+        """Whether this member is the leader and the only member, so that ticks have no effect."""
         core = self._core
         return core.role is Role.LEADER and len(core.progress) == 1 and core.id in core.progress
 
     @property
     def is_settled(self) -> bool:
-        """Whether it leads, and every member was heard lately and knows that the whole log is committed."""
+        """Whether this member is the leader, and every follower is active and has committed the whole log."""
         core = self._core
         return (
             core.role is _LEADER
@@ -205,7 +210,7 @@ class RawNode:
 
     @property
     def may_lead(self) -> bool:
-        """Whether this member stands for election; False keeps it from ever doing so."""
+        """Whether this member may campaign."""
         return self._core.may_lead
 
     @may_lead.setter
@@ -214,11 +219,11 @@ class RawNode:
 
     @property
     def leaderless(self) -> float:
-        """How many of its election timeouts this member has heard no leader and given no vote."""
+        """Time since this member last heard from a leader or voted, as a fraction of its election timeout."""
         return self._core.election_elapsed / self._core.election_timeout
 
     def status(self) -> Status:
-        """Return everything at once, for people and tests."""
+        """Return the current status, for monitoring and tests."""
         core = self._core
         return Status(
             id=core.id,
@@ -248,14 +253,14 @@ class RawNode:
             },
         )
 
-    # -------------------------------------------------------------- in
+    # -------------------------------------------------------------- input
     def tick(self) -> None:
-        """Let one tick of time pass."""
+        """Advance the logical clock by one tick."""
         self._core.tick()
 
     def step(self, message: Message) -> None:
-        """Take a message of a peer. `PeerError` if no correct peer can have sent it."""
-        # Who was removed may still answer, in a term of its own: that must not unseat a leader.
+        """Process a message from a peer. Raises `PeerError` if no correct peer could have sent it."""
+        # A removed member may still respond with a higher term, which must not depose the leader.
         if message.from_ not in self._core.progress and message.type in _ANSWERS:
             return
         if message.term - self._core.term > TERM_JUMP_MAX and self._core.term:
@@ -263,35 +268,37 @@ class RawNode:
         self._core.step(message)
 
     def campaign(self) -> None:
-        """Stand for election now; nothing happens if this member leads, may not or cannot."""
+        """Start an election now. Does nothing if this member is the leader or is not eligible."""
         self._core.campaign()
 
     def propose(self, data: bytes, *, quiet: bool = False) -> Index:
-        """Append an entry as leader; return its index, which only commits in this term.
+        """Append an entry as the leader and return its index.
 
-        Followers learn that a ``quiet`` entry is committed with the next append, heartbeat or read.
-        Raises `NotLeader` elsewhere, and `ProposalDropped` over the limit of uncommitted bytes or
-        while leadership is handed over.
+        The proposal has succeeded only if the entry that commits at that index has the current term. The commit
+        of a ``quiet`` entry is not announced: followers learn of it from the next append, heartbeat or read.
+
+        Raises `NotLeader` on any other member, and `ProposalDropped` above the limit of uncommitted bytes or
+        during a leadership transfer.
         """
         return self._core.propose(_NORMAL, data, quiet=quiet)
 
     def propose_conf_change(self, change: ConfChange) -> Index:
-        """Append a change of the membership as leader; return its index.
+        """Append a membership change as the leader and return its index.
 
-        Raises like `propose`, `ProposalDropped` while another change is not applied, and
-        `ConfChangeError` for one that the membership of now cannot make.
+        Raises the same errors as `propose`. Also raises `ProposalDropped` while another change is unapplied, and
+        `ConfChangeError` if the change is illegal for the current membership.
         """
         return self._core.propose_conf_change(change)
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """Make a committed change true, when its entry is applied; return the new membership."""
+        """Apply a committed membership change and return the new configuration. Call it when applying the entry."""
         return self._core.apply_conf_change(change)
 
     def read_index(self, context: bytes) -> None:
-        """Ask up to where to apply before a linearizable read; a `ReadState` brings the answer.
+        """Request the index to apply before a linearizable read. The result arrives as a `ReadState`.
 
-        It may be lost with a leader, so ask again after a while. Raises `NotLeader` if no leader is
-        known. ``context`` tells the answers apart.
+        ``context`` identifies the result. A leader change can lose the request, so retry after a timeout. Raises
+        `NotLeader` if no leader is known.
         """
         if len(context) > CONTEXT_BYTES_MAX:
             raise UsageError(f"a read's context is at most {CONTEXT_BYTES_MAX} bytes")
@@ -304,14 +311,14 @@ class RawNode:
             core.send(MessageType.READ_INDEX, core.leader, term=NO_TERM, context=context)
 
     def tell_commit(self, node: NodeId) -> None:
-        """As leader, let ``node`` know the commit index with the next `Ready`, entries or not."""
+        """As the leader, send ``node`` the commit index in the next `Ready`, even if there are no entries."""
         if self.is_leader:
             replication.send_commit(self._core, node)
 
     def transfer_leadership(self, to: NodeId) -> None:
-        """Hand leadership to the voter ``to`` within an election timeout, or go on leading.
+        """Transfer leadership to the voter ``to``. The transfer is aborted after an election timeout.
 
-        Away from the leader the wish is passed on to it. Raises `NotLeader` if none is known.
+        A follower forwards the request to the leader. Raises `NotLeader` if no leader is known.
         """
         core = self._core
         if self.is_leader:
@@ -322,29 +329,29 @@ class RawNode:
             core.send(MessageType.TRANSFER_LEADER, core.leader, index=Index(to))
 
     def abort_transfer(self) -> None:
-        """Give up a transfer that is under way, and accept proposals again."""
+        """Abort a leadership transfer in progress and accept proposals again."""
         replication.abort_transfer(self._core)
 
     def forget_leader(self) -> None:
-        """Follow nobody until a leader is heard again, so that votes are free at once."""
+        """Forget the current leader, so that this follower can vote without waiting for the lease to expire."""
         if self._core.role is Role.FOLLOWER:
             self._core.leader = NOBODY
 
     def report_unreachable(self, node: NodeId) -> None:
-        """Tell the leader that messages to ``node`` were lost."""
+        """Report that messages to ``node`` were lost."""
         if self.is_leader:
             replication.report_unreachable(self._core, node)
 
     def report_snapshot(self, node: NodeId, ok: bool) -> None:
-        """Tell the leader whether the snapshot for ``node`` arrived."""
+        """Report whether the snapshot sent to ``node`` was delivered."""
         if self.is_leader:
             replication.report_snapshot(self._core, node, ok=ok)
 
     def wants_snapshot(self, message: Message) -> bool:
-        """Whether stepping this SNAPSHOT message would make a `Ready` with the snapshot.
+        """Whether stepping this SNAPSHOT message would produce a `Ready` with the snapshot.
 
-        For hosts that stream the state: ask before the transfer begins and again before the stored
-        state is replaced.
+        Hosts that stream snapshots should check before the transfer starts, and again before they replace the
+        stored state.
         """
         core = self._core
         return (
@@ -354,13 +361,13 @@ class RawNode:
             and following.wants_snapshot(core, message.snapshot)
         )
 
-    # -------------------------------------------------------------- out
+    # -------------------------------------------------------------- output
     def has_ready(self, *, news: bool = True) -> bool:
-        """Whether `ready` has anything to say; False between `ready` and `advance`.
+        """Whether `ready` would return any work. Always False between `ready` and `advance`.
 
-        With ``batch``, a commit index that no entries carry may wait: without ``news`` it does not
-        count here, and `ready` says nothing of it unless entries leave, or a change of the
-        membership may be committed by it.
+        In batch mode, announcing a new commit index can be deferred by passing False for ``news``. The commit
+        index then does not count as work, and `ready` sends it only along with entries, or if it may commit a
+        membership change.
         """
         core = self._core
         log = core.log
@@ -385,26 +392,26 @@ class RawNode:
 
     @property
     def must_sync(self) -> bool:
-        """Whether the next `Ready` will have to be synced; more may follow from a proposal."""
+        """Whether the next `Ready` will need a sync. A further proposal can still make it need one."""
         core = self._core
         term, vote, _ = self._hard_state
         return core.log.last > core.log.handed or core.term != term or core.vote != vote
 
     @property
     def has_news(self) -> bool:
-        """Whether followers wait for a commit index that no entries carried yet."""
+        """Whether followers are waiting for a commit index that no append has carried yet."""
         return self._core.news_due
 
     def ready(self, *, news: bool = True) -> Ready:
-        """Return what is to be done now; `advance` must follow once it is done.
+        """Return the pending work. Call `advance` after processing it.
 
-        For ``news`` see `has_ready`.
+        For ``news``, see `has_ready`.
         """
         assert self._taken is None, "the last Ready was not advanced"
         core = self._core
         log = core.log
         if core.role is _LEADER:
-            # Whom a change of the membership removes is told of its commit now or never.
+            # A member that is being removed must be sent the commit index now; later it gets no messages.
             if core.news_due and (news or core.pending_conf_index > log.applied):
                 core.appends_due = True
             if core.appends_due or core.reads.needs_round:
@@ -417,7 +424,7 @@ class RawNode:
         if core.leader != soft_state.leader or core.role is not soft_state.role:
             soft_state = SoftState(core.leader, core.role)
         committed = log.next_committed(core.config.committed_bytes_max)
-        fields = (  # By position: with keywords it takes three times as long.
+        fields = (  # Positional, because keywords take three times as long.
             hard_state,
             None if soft_state is self._soft_state else soft_state,
             None if log.snapshot_handed else log.pending_snapshot,
@@ -426,7 +433,7 @@ class RawNode:
             core.messages,
             core.messages_after_sync,
             core.read_states,
-            vouched or bool(entries),  # A commit index alone needs no sync: it is found again.
+            vouched or bool(entries),  # The commit index alone needs no sync: it can be relearned.
             core.term,
             (log.last, log.last_term) if log.last > log.stable else None,
         )
@@ -443,7 +450,7 @@ class RawNode:
         return ready
 
     def advance(self) -> None:
-        """Note that everything in the last `Ready` is done: stored, synced, applied."""
+        """Report that the last `Ready` has been stored, synced and applied."""
         ready, self._taken = self._taken, None
         assert ready is not None, "advance follows ready"
         for message in self._loopback:
@@ -455,17 +462,17 @@ class RawNode:
             self.applied_all(ready)
 
     def stored(self, ready: Ready) -> None:
-        """Note that all that ``ready`` and those before it wanted stored is on disk, and synced."""
+        """Report that ``ready`` and all earlier batches are stored and synced."""
         log = self._core.log
-        # In a later term other entries may be on their way to the same places of the disk, and even
-        # the same ones again behind them. The first Ready of that term vouches for the log anew.
+        # In a later term, writes in flight may overwrite these indexes, and later even restore the same entries.
+        # So ignore this report: the first Ready of the new term confirms the log again.
         if ready.log_end is not None and ready.term == self._core.term:
             log.stored_to(*ready.log_end)
         if ready.snapshot is not None:
             log.snapshot_installed(ready.snapshot.meta.index)
 
     def applied_all(self, ready: Ready) -> None:
-        """Note that the machine has what ``ready`` had committed."""
+        """Report that the committed entries of ``ready`` have been applied."""
         committed = ready.committed
         if committed:
             size = 0

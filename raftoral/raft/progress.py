@@ -1,8 +1,10 @@
-"""The leader's view of one follower: how far it is and what may be sent to it.
+"""The leader's record of each follower's replication progress, with flow control.
 
-Owns the three ways of sending: PROBE (one message a heartbeat, until the logs are known to agree),
-REPLICATE (as much as the window holds) and SNAPSHOT (nothing, until it is installed). Never sends.
-The rule it keeps: ``match < next``, and what lies between is under way.
+A follower is in one of three states. In PROBE it is sent one append per heartbeat, until the logs are known to
+match. In REPLICATE it is sent as much as the window allows. In SNAPSHOT it is sent no appends until the snapshot
+is installed. This module only tracks state; `replication` sends the messages.
+
+Invariant: ``match < next``, and the entries between them are in flight.
 
 Source: Raft paper, section 5.3; thesis section 10.2.1 for the window.
 """
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ProgressState(Enum):
-    """How entries go to a follower."""
+    """The mode in which entries are sent to a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -31,10 +33,10 @@ class ProgressState(Enum):
 
 
 class Inflights:
-    """The appends that a follower has not answered: last index and bytes of each, in order.
+    """A window of unacknowledged appends: the last index and size of each, in order.
 
-    Full at ``count_max`` messages or once they hold ``bytes_max`` bytes (0: no such limit), so the
-    last one may go beyond the bytes.
+    The window is full at ``count_max`` messages or ``bytes_max`` bytes (0 disables the byte limit). The last
+    message may exceed the byte limit.
     """
 
     __slots__ = ("_bytes", "_window", "bytes_max", "count_max", "full")
@@ -51,14 +53,14 @@ class Inflights:
         return len(self._window)
 
     def add(self, last: Index, size: int) -> None:
-        """Note a message whose last entry is ``last``; the window must not be full."""
+        """Add a message of ``size`` bytes whose last entry is ``last``. The window must not be full."""
         assert not self.full, "a message was sent into a full window"
         self._window.append((last, size))
         self._bytes += size
         self.full = len(self._window) >= self.count_max or 0 < self.bytes_max <= self._bytes
 
     def free_to(self, index: Index) -> None:
-        """Forget the messages whose last entry is at most ``index``."""
+        """Free the messages whose last entry is at most ``index``."""
         window = self._window
         while window and window[0][0] <= index:
             self._bytes -= window.popleft()[1]
@@ -66,19 +68,20 @@ class Inflights:
             self.full = len(window) >= self.count_max or 0 < self.bytes_max <= self._bytes
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Empty the window."""
         self._window.clear()
         self._bytes = 0
         self.full = False
 
 
 class Progress:
-    """One follower as its leader sees it.
+    """The replication progress of one follower.
 
-    ``match`` is the last index known to be stored there, ``next`` the first one to send,
-    ``commit_sent`` the highest commit index that was told, ``commit_known`` the one that its answers
-    to heartbeats confirm; ``paused`` holds appends back until an
-    answer or a heartbeat's answer comes.
+    - ``match``: the last index known to be stored on the follower.
+    - ``next``: the next index to send.
+    - ``commit_sent``: the highest commit index sent to the follower.
+    - ``commit_known``: the commit index that its heartbeat responses have confirmed.
+    - ``paused``: appends are suspended until an append response or a heartbeat response arrives.
     """
 
     __slots__ = (
@@ -108,19 +111,19 @@ class Progress:
 
     # -------------------------------------------------------------- transitions
     def become_probe(self) -> None:
-        """Find out where the logs agree, from behind the match or a snapshot just installed."""
+        """Switch to PROBE, starting after ``match`` or after the snapshot that was just sent."""
         after_snapshot = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._become(ProgressState.PROBE)
         self.next = Index(max(self.match, after_snapshot) + 1)
         self.commit_sent = Index(min(self.commit_sent, self.next - 1))
 
     def become_replicate(self) -> None:
-        """Send as fast as the window allows, from behind the match."""
+        """Switch to REPLICATE, starting after ``match``."""
         self._become(ProgressState.REPLICATE)
         self.next = Index(self.match + 1)
 
     def become_snapshot(self, index: Index) -> None:
-        """Wait for the snapshot at ``index`` to be installed."""
+        """Switch to SNAPSHOT until the snapshot at ``index`` is installed."""
         self._become(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = Index(index + 1)
@@ -139,12 +142,12 @@ class Progress:
         return self.paused or self.state is ProgressState.SNAPSHOT
 
     def sent(self, entries: Sequence[Entry], commit: Index) -> None:
-        """Note an append with these entries and this commit index."""
+        """Record that an append with these entries and this commit index was sent."""
         if self.state is ProgressState.REPLICATE:
             if entries:
                 self.next = Index(self.next + len(entries))
                 self.inflights.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
-            # Into a full window only one more message goes, as a probe: see `may_carry`.
+            # While the window is full, only an empty probe is sent: see `may_carry`.
             self.paused = self.inflights.full
         elif entries:
             self.paused = True
@@ -152,20 +155,20 @@ class Progress:
 
     @property
     def may_carry(self) -> bool:
-        """Whether an append to this follower may hold entries.
+        """Whether an append to this follower may carry entries.
 
-        With a full window only an empty one goes, so that a follower whose answers were all lost
-        still answers something.
+        While the window is full only empty appends are sent, so that a follower whose responses were all lost
+        still has something to respond to.
         """
         return self.state is not ProgressState.REPLICATE or not self.inflights.full
 
     def can_bump_commit(self, commit: Index) -> bool:
-        """Whether telling ``commit`` could raise the follower's own."""
+        """Whether sending ``commit`` could advance the follower's commit index."""
         return commit > self.commit_sent and self.commit_sent < self.next - 1
 
-    # -------------------------------------------------------------- answers
+    # -------------------------------------------------------------- responses
     def acknowledge(self, index: Index) -> bool:
-        """Note that the follower holds everything up to ``index``; False for old news."""
+        """Record that the follower has stored everything up to ``index``. Return False if that is stale."""
         if index <= self.match:
             return False
         self.match = index
@@ -174,16 +177,16 @@ class Progress:
         return True
 
     def step_back(self, rejected: Index, hint: Index) -> bool:
-        """Lower `next` after a refused append; False if the refusal is old.
+        """Decrease `next` after a rejected append. Return False if the rejection is stale.
 
-        ``rejected`` is the index before the refused entries, ``hint`` where the logs may agree.
+        ``rejected`` is the index before the rejected entries, and ``hint`` is where the logs may match.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False
             self.next = Index(self.match + 1)
         else:
-            # A probing follower has one message under way; another index is an old answer.
+            # A probe is the only message in flight, so a rejection of any other index is stale.
             if self.next - 1 != rejected:
                 return False
             self.next = Index(max(min(rejected, hint + 1), self.match + 1))

@@ -1,7 +1,6 @@
-"""What a majority says, of one configuration or of two joint ones.
+"""Quorum calculations for simple and joint configurations: commit index and vote result.
 
-Owns two questions: how far is the log committed, and is the election decided. Pure functions over
-sets; never counts a node that is not a voter.
+All functions are pure, and count only voters.
 
 Source: Raft paper, sections 5.3, 5.4 and 6; thesis section 4.3.
 """
@@ -24,7 +23,7 @@ INDEX_MAX: Final = Index(NUMBER_MAX)
 
 
 class VoteResult(Enum):
-    """Where an election stands."""
+    """The outcome of an election so far."""
 
     PENDING = "pending"
     LOST = "lost"
@@ -32,11 +31,10 @@ class VoteResult(Enum):
 
 
 def commit_index(match: Mapping[NodeId, Index], voters: Collection[NodeId]) -> Index:
-    """Return the highest log index held by a majority of ``voters``.
+    """Return the highest log index stored by a majority of ``voters``.
 
-    ``match`` gives, per node, the last index that it is known to have stored; an absent voter
-    counts as 0. With no voters the answer is ``INDEX_MAX``, so that the other half of a joint
-    configuration decides.
+    ``match`` maps each node to the last index that it is known to have stored; an absent voter counts as 0. With
+    no voters the result is ``INDEX_MAX``, so that the other half of a joint configuration decides.
     """
     if not voters:
         return INDEX_MAX
@@ -47,14 +45,14 @@ def commit_index(match: Mapping[NodeId, Index], voters: Collection[NodeId]) -> I
 def joint_commit_index(
     match: Mapping[NodeId, Index], voters: Collection[NodeId], outgoing: Collection[NodeId]
 ) -> Index:
-    """Return the highest index that both configurations hold."""
+    """Return the highest index stored by a majority of both configurations."""
     if not outgoing:
         return commit_index(match, voters)
     return min(commit_index(match, voters), commit_index(match, outgoing))
 
 
 def vote_result(votes: Mapping[NodeId, bool], voters: Collection[NodeId]) -> VoteResult:
-    """Return whether ``votes`` decide an election among ``voters``; without voters it is won."""
+    """Return the outcome of an election among ``voters``. With no voters, the election is won."""
     quorum = len(voters) // 2 + 1
     granted = sum(votes.get(voter) is True for voter in voters)
     missing = sum(voter not in votes for voter in voters)
@@ -66,7 +64,7 @@ def vote_result(votes: Mapping[NodeId, bool], voters: Collection[NodeId]) -> Vot
 def joint_vote_result(
     votes: Mapping[NodeId, bool], voters: Collection[NodeId], outgoing: Collection[NodeId]
 ) -> VoteResult:
-    """Return whether both configurations elect; one that refuses is enough to lose."""
+    """Return the outcome of a joint election: it must be won in both configurations."""
     results = {vote_result(votes, voters), vote_result(votes, outgoing)}
     if VoteResult.LOST in results:
         return VoteResult.LOST

@@ -1,9 +1,9 @@
-"""Linearizable reads without a log entry: which reads wait for which heartbeat round.
+"""The leader's queue of linearizable reads (ReadIndex), which need no log entry.
 
-Owns the reads that a leader has promised to answer. A read may be served at the commit index of its
-arrival once a majority has answered a heartbeat sent after it: then no newer leader can have
-committed anything before. Rounds are numbered, and an answer to one round confirms all earlier
-ones, so any number of reads share a round and the confirmed round is a quorum's index like any.
+A read may be served at the commit index from when it arrived, once a majority has acknowledged a later heartbeat.
+That proves that no newer leader had committed anything by then. Heartbeat rounds are numbered, and acknowledging
+a round confirms all earlier ones. So any number of reads share a round, and the confirmed round is computed in
+the same way as a commit index.
 
 Source: Raft thesis, section 6.4.
 """
@@ -22,21 +22,21 @@ _ROUND_BYTES = 8
 
 
 class ReadState(NamedTuple):
-    """A read may be served once the machine has applied ``index``."""
+    """The result of a read request: the read may be served once ``index`` is applied."""
 
-    index: Index  # type: ignore[assignment]  # a record, nobody searches in it
+    index: Index  # type: ignore[assignment]  # shadows tuple.index, which is never used
     context: bytes
 
 
 class ReadRequest(NamedTuple):
-    """Who asks, and the context that comes back with the answer."""
+    """The node that requested a read, and the context to return with the result."""
 
     requester: NodeId
     context: bytes
 
 
 class ReadQueue:
-    """The reads of one leader's reign, oldest first."""
+    """The pending reads of one leader in one term, oldest first."""
 
     __slots__ = ("_round", "_waiting", "acknowledged", "early", "needs_round")
 
@@ -44,31 +44,31 @@ class ReadQueue:
         self._round = 0
         self._waiting: deque[tuple[int, Index, ReadRequest]] = deque()
         self.acknowledged: dict[NodeId, Index] = {}
-        """The last round that each node has answered."""
+        """The last round that each node has acknowledged."""
         self.early: list[ReadRequest] = []
-        """Reads that came before the reign's first commit; only then is the commit index true."""
+        """Reads that arrived before the first commit of this term, while the commit index may be stale."""
         self.needs_round = False
 
     def add(self, request: ReadRequest, commit: Index) -> None:
-        """Let ``request`` wait for the next round, to be served at ``commit``."""
+        """Queue ``request`` for the next round, to be served at index ``commit``."""
         self._waiting.append((self._round + 1, commit, request))
         self.needs_round = True
 
     def begin_round(self, leader: NodeId) -> bytes:
-        """Return the context for the heartbeats of a new round, which the leader has answered."""
+        """Start a round, acknowledge it for the leader, and return the context for its heartbeats."""
         self._round += 1
         self.needs_round = False
         self.acknowledged[leader] = Index(self._round)
         return self.context()
 
     def context(self) -> bytes:
-        """Return what a heartbeat carries now: the running round, or nothing if none waits."""
+        """Return the heartbeat context: the current round, or empty if no read is pending."""
         if not self._waiting or not self._round:
             return b""
         return self._round.to_bytes(_ROUND_BYTES, "big")
 
     def acknowledge(self, node: NodeId, context: bytes) -> None:
-        """Note a heartbeat's answer with this context."""
+        """Record a heartbeat response from ``node`` with this context."""
         if len(context) != _ROUND_BYTES:
             return
         number = int.from_bytes(context, "big")
@@ -76,7 +76,7 @@ class ReadQueue:
             self.acknowledged[node] = Index(number)
 
     def release(self, confirmed: Index) -> list[tuple[Index, ReadRequest]]:
-        """Return the reads of all rounds up to ``confirmed``, with the index of each."""
+        """Remove and return the reads of all rounds up to ``confirmed``, each with its read index."""
         released = []
         while self._waiting and self._waiting[0][0] <= confirmed:
             _, index, request = self._waiting.popleft()

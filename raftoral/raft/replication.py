@@ -1,8 +1,7 @@
-"""How a leader gets its entries to everyone and learns what is committed.
+"""The leader's side of appends, heartbeats, snapshots, reads and leadership transfer.
 
-Owns the leader's side of appends, heartbeats, snapshots, reads and transfer; the state is the
-core's and its followers' `Progress`. The rule it keeps: only entries of the own term commit by
-counting, all before them commit with them.
+The functions operate on the state in `Core` and in each follower's `Progress`. Invariant: only entries of the
+current term are committed by counting replicas; earlier entries commit along with them.
 
 Source: Raft paper, sections 5.3, 5.4.2 and 7; thesis sections 3.10, 6.4 and 10.2.1.
 """
@@ -29,7 +28,7 @@ _APPEND_RESPONSE: Final = MessageType.APPEND_RESPONSE
 
 # ------------------------------------------------------------------ sending
 def broadcast_append(core: Core) -> None:
-    """Bring every follower up to date: at once, or all together with the next `Ready`."""
+    """Send an append to every follower: immediately, or in batch mode with the next `Ready`."""
     if core.config.batch:
         core.appends_due = True
         return
@@ -39,7 +38,7 @@ def broadcast_append(core: Core) -> None:
 
 
 def broadcast_commit(core: Core) -> None:
-    """Tell every follower how far the log is committed: at once, or when the batch is asked to."""
+    """Send the commit index to every follower. In batch mode, only mark it as due."""
     if not core.config.batch:
         broadcast_append(core)
         return
@@ -49,14 +48,14 @@ def broadcast_commit(core: Core) -> None:
 
 
 def send_commit(core: Core, node: NodeId) -> None:
-    """Tell one follower how far the log is committed, if it may not know."""
+    """Send the commit index to one follower, if that could advance its own."""
     progress = core.progress.get(node)
     if progress is not None and node != core.id and progress.can_bump_commit(core.log.committed):
         send_append(core, node, progress)
 
 
 def send_news(core: Core) -> None:
-    """Send entries to every follower that lacks some; nothing to the others."""
+    """Send entries to the followers that are missing some, and nothing to the others."""
     if core.config.batch:
         core.appends_due = True
         return
@@ -66,7 +65,7 @@ def send_news(core: Core) -> None:
 
 
 def flush(core: Core) -> None:
-    """Send what a batch has collected: one append a follower, more only where it is too large."""
+    """Send the batched heartbeats and appends: one append per follower, or more if the size limit requires."""
     if core.reads.needs_round:
         broadcast_heartbeat(core)
     if not core.appends_due:
@@ -85,7 +84,7 @@ def flush(core: Core) -> None:
 
 
 def fill_window(core: Core, node: NodeId, progress: Progress) -> None:
-    """Send as many appends with entries as the follower's window takes."""
+    """Send non-empty appends until the follower's window is full or no entries are left."""
     while progress.next <= core.log.last and send_append(core, node, progress, even_if_empty=False):
         pass
 
@@ -93,7 +92,7 @@ def fill_window(core: Core, node: NodeId, progress: Progress) -> None:
 def send_append(
     core: Core, node: NodeId, progress: Progress, *, even_if_empty: bool = True
 ) -> bool:
-    """Send one append, or a snapshot where the log does not reach back; False if held back."""
+    """Send one append, or a snapshot if the entries were compacted. Return False if nothing was sent."""
     if progress.is_paused:
         return False
     log = core.log
@@ -121,7 +120,7 @@ def send_append(
 
 
 def send_snapshot(core: Core, node: NodeId, progress: Progress) -> bool:
-    """Offer the newest snapshot to a follower that lives; False if that is not possible now."""
+    """Send the newest snapshot. Return False if the follower is inactive or no snapshot is ready."""
     if not progress.active:
         return False
     try:
@@ -135,20 +134,20 @@ def send_snapshot(core: Core, node: NodeId, progress: Progress) -> bool:
 
 
 def broadcast_heartbeat(core: Core) -> None:
-    """Tell everyone that this leader lives, with the running round of reads."""
+    """Send a heartbeat to every follower, carrying the current read round."""
     reads = core.reads
     context = reads.begin_round(core.id) if reads.needs_round else reads.context()
     for node, progress in core.progress.items():
         if node != core.id:
-            # Never a commit beyond the match: what lies behind it may be another leader's.
+            # Cap the commit index at match: the follower's later entries may be from another leader.
             commit = Index(min(progress.match, core.log.committed))
             core.send(MessageType.HEARTBEAT, node, commit=commit, context=context)
             progress.commit_sent = commit
 
 
-# ------------------------------------------------------------------ answers
+# ------------------------------------------------------------------ responses
 def step_leader(core: Core, message: Message) -> None:
-    """Take a message as leader, of the own term (or a request without one)."""
+    """Process a message as the leader. It has the current term or, for a read request, no term."""
     progress = core.progress.get(message.from_)
     if message.type is _APPEND_RESPONSE and progress is not None:
         progress.active = True
@@ -167,11 +166,11 @@ def step_leader(core: Core, message: Message) -> None:
         case MessageType.TRANSFER_LEADER:
             transfer(core, NodeId(message.index or message.from_))
         case _:
-            pass  # A late vote, or something that only a follower can use.
+            pass  # A late vote, or a message meant for a follower.
 
 
 def on_append_rejected(core: Core, progress: Progress, message: Message) -> None:
-    """Probe further back, past all places whose term here is higher than the hint's."""
+    """Probe further back, skipping all of our entries whose term is higher than the hint's."""
     hint = message.reject_hint
     if message.log_term > 0:
         hint, _ = core.log.find_conflict_by_term(hint, message.log_term)
@@ -182,9 +181,9 @@ def on_append_rejected(core: Core, progress: Progress, message: Message) -> None
 
 
 def on_append_accepted(core: Core, progress: Progress, message: Message) -> None:
-    """Note how far a follower (or the own disk) is, commit what that allows, send more."""
+    """Advance the progress of a follower or of the leader's own disk, then commit and send what that allows."""
     is_own, index, state = message.from_ == core.id, message.index, progress.state
-    # A probe that finds nothing missing still ends the probing.
+    # A response that acknowledges nothing new can still end the probing.
     if not progress.acknowledge(index) and (
         progress.match != index or state is not ProgressState.PROBE
     ):
@@ -194,10 +193,10 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
     elif state is ProgressState.PROBE:
         progress.become_replicate()
     elif progress.match + 1 >= core.log.first_index():
-        # Whichever snapshot it installed, from here on the log is enough.
+        # Whichever snapshot the follower installed, it can catch up from the log now.
         progress.become_probe()
         progress.become_replicate()
-    # Up to the commit index there is nothing to find out.
+    # An acknowledgement at or below the commit index cannot advance it.
     if (index > core.log.committed or core.trace is not None) and maybe_commit(core):
         if core.reads.early:
             release_early_reads(core)
@@ -218,10 +217,10 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
 
 
 def maybe_commit(core: Core) -> bool:
-    """Commit what a quorum holds; True if that is more than before."""
+    """Commit the entries stored by a quorum. Return True if the commit index advanced."""
     match = {node: progress.match for node, progress in core.progress.items()}
     index = joint_commit_index(match, core.membership.voters, core.membership.outgoing)
-    # Only entries of the own term commit by counting (Raft paper 5.4.2).
+    # Only entries of the current term are committed by counting replicas (Raft paper 5.4.2).
     more = index > core.log.committed and core.log.matches(index, core.term)
     if more:
         core.log.commit_to(index)
@@ -231,11 +230,11 @@ def maybe_commit(core: Core) -> bool:
 
 
 def on_heartbeat_response(core: Core, progress: Progress, message: Message) -> None:
-    """Note that a follower lives, send what it lacks, and serve the reads it confirms."""
+    """Mark the follower active, send any entries that it lacks, and release the reads that it confirms."""
     progress.active = True
     progress.paused = False
     progress.commit_known = Index(max(progress.commit_known, message.commit))
-    # A full window gets an empty append, so that lost messages show; a probe gets its next one.
+    # With a full window this is an empty append, which detects lost messages. In PROBE it is the next probe.
     if progress.match < core.log.last or progress.state is ProgressState.PROBE:
         send_append(core, message.from_, progress)
     if message.context:
@@ -246,9 +245,9 @@ def on_heartbeat_response(core: Core, progress: Progress, message: Message) -> N
 
 
 def leave(core: Core) -> None:
-    """Step down as a leader that was removed, once a majority of the others knows of it.
+    """Step down as a removed leader, once a majority of the others has committed the removal.
 
-    Before that, they might still need this node's vote and not get it: their logs may be shorter.
+    Until then they might still need this node's vote, which it would refuse if their logs are shorter.
     """
     known = {node: progress.commit_known for node, progress in core.progress.items()}
     membership = core.membership
@@ -263,29 +262,29 @@ def leave(core: Core) -> None:
 
 
 def report_unreachable(core: Core, node: NodeId) -> None:
-    """Stop sending ahead to a follower whose messages were lost."""
+    """Fall back to probing a follower whose messages were lost."""
     progress = core.progress.get(node)
     if progress is not None and progress.state is ProgressState.REPLICATE:
         progress.become_probe()
 
 
 def report_snapshot(core: Core, node: NodeId, *, ok: bool) -> None:
-    """Go on with a follower after its snapshot: behind it, or from its match if that failed."""
+    """Resume probing a follower: after its snapshot, or from its match index if the transfer failed."""
     progress = core.progress.get(node)
     if progress is None or progress.state is not ProgressState.SNAPSHOT:
         return
     if not ok:
         progress.pending_snapshot = NO_INDEX
     progress.become_probe()
-    # Wait for its answer, or for a heartbeat, before the next append.
+    # Wait for an append response or a heartbeat response before the next append.
     progress.paused = True
 
 
 # ------------------------------------------------------------------ reads
 def serve_read(core: Core, request: ReadRequest) -> None:
-    """Answer a read as soon as it is sure that no newer leader has committed anything."""
+    """Respond to a read request once it is certain that no newer leader has committed anything."""
     if not core.log.matches(core.log.committed, core.term):
-        # Before the first commit of the own term the commit index may be behind (paper 8).
+        # Until an entry of this term commits, the commit index may be stale (Raft paper 8).
         core.reads.early.append(request)
     elif core.membership.is_singleton(core.id):
         _answer_read(core, core.log.committed, request)
@@ -296,7 +295,7 @@ def serve_read(core: Core, request: ReadRequest) -> None:
 
 
 def release_early_reads(core: Core) -> None:
-    """Let the reads that came before the first commit of the reign go their way."""
+    """Serve the reads that arrived before the first commit of this term."""
     if not core.log.matches(core.log.committed, core.term):
         return
     early, core.reads.early = core.reads.early, []
@@ -305,7 +304,7 @@ def release_early_reads(core: Core) -> None:
 
 
 def release_reads(core: Core) -> None:
-    """Answer the reads whose round a quorum has confirmed."""
+    """Respond to the reads whose round a quorum has confirmed."""
     membership = core.membership
     confirmed = joint_commit_index(core.reads.acknowledged, membership.voters, membership.outgoing)
     for index, request in core.reads.release(confirmed):
@@ -316,7 +315,7 @@ def _answer_read(core: Core, index: Index, request: ReadRequest) -> None:
     if request.requester == core.id:
         core.read_states.append(ReadState(index, request.context))
     else:
-        # The reader waits for this commit, which may be that of a quiet entry.
+        # The reader waits for this index to commit, even if it belongs to a quiet entry.
         core.awaited = max(core.awaited, index)
         if core.config.batch:
             send_commit(core, request.requester)
@@ -330,17 +329,17 @@ def _answer_read(core: Core, index: Index, request: ReadRequest) -> None:
 
 # ------------------------------------------------------------------ transfer
 def transfer(core: Core, to: NodeId) -> None:
-    """Hand leadership to ``to`` once its log is complete; a learner or a stranger is ignored.
+    """Transfer leadership to ``to`` once its log has caught up. Learners and non-members are ignored.
 
-    To itself a leader hands nothing, but a transfer that is under way is given up.
+    A transfer to the leader itself only aborts the transfer in progress.
     """
     progress = core.progress.get(to)
     if progress is None or progress.is_learner or to == core.transferee:
         return
-    abort_transfer(core)  # A new wish takes the place of the one before.
+    abort_transfer(core)  # A new request replaces the previous one.
     if to == core.id:
         return
-    # It has one election timeout, then proposals are accepted again.
+    # The transfer has one election timeout to finish; then proposals are accepted again.
     core.election_elapsed = 0
     core.transferee = to
     if progress.match == core.log.last:
@@ -350,5 +349,5 @@ def transfer(core: Core, to: NodeId) -> None:
 
 
 def abort_transfer(core: Core) -> None:
-    """Accept proposals again. The transferee may still win if it was told to stand."""
+    """Accept proposals again. The transferee may still win if it was already sent TIMEOUT_NOW."""
     core.transferee = NOBODY

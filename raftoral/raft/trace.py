@@ -1,24 +1,23 @@
-"""Every step of a core as one line of JSON, in the form that etcd's trace validation reads.
+"""Trace the steps of Raft cores as JSON lines, in the format of etcd's trace validation.
 
-Owns the form: which steps have a name, and which fields stand in an event. Never decides anything,
-and costs a core without a tracer one look at a None. The rule it keeps: an event shows the member as
-it was when the step began where etcd writes it before the step (`Replicate`, `ChangeConf`,
-`ApplyConfChange`, everything received), and as it is afterwards in all others.
+Tracing never affects behaviour, and costs a core without a tracer only a check for None. As in etcd, `Replicate`,
+`ChangeConf`, `ApplyConfChange` and all receive events show the member's state before the step. All other events
+show the state after it.
 
-The form is read as a sequence of steps of etcd's TLA+ model, which has no pre-votes, reads, joint
-changes and no log that begins later than at index 1. So a member is written as that model knows it:
+A trace is validated against etcd's TLA+ model, which has no pre-votes, reads or joint changes, and whose logs
+always start at index 1. So the trace is adapted to that model:
 
-- it begins with its stored state, as if the log held it from index 1 on, and a restart is one
-  `InitState` with the state that was stored, after which a membership that was applied since the
-  last `Ready` is applied anew;
-- a snapshot is an append of all that it stands for; an append tells no commit index beyond its end;
-- a message that is ignored does not come; a refusal for its old term is a refusal; a vote that is
-  refused though it is free, because its term has a leader already, is neither asked nor answered.
+- A member starts with its stored state, as if its log held everything from index 1. A restart is a single
+  `InitState` with the stored state; a membership applied since the last `Ready` is then applied again.
+- A snapshot is written as an append of all the entries that it replaces. The commit index of an append is capped
+  at its last entry.
+- Ignored messages are omitted. A response to a message from an old term is written as a rejection. If a member
+  that has not voted rejects a vote because the term already has a leader, both request and response are omitted.
 
-A member is traced by ``Config(..., trace=Tracer(file.write))``, or by ``Host.tracer_of`` before its
-group is added. One thread's members share a tracer, and its lines stand in the order of the steps.
-A trace is of one group: an event names the node, not the group. ``make sim SEED=n TRACE=file``
-writes one, of a run that does only what the model knows.
+To trace a member, pass ``Config(..., trace=Tracer(file.write))``, or set ``Host.tracer_of`` before its group is
+added. Members on the same thread share a tracer, which writes lines in the order of the steps. Events identify
+the node but not the group, so use one trace per group. ``make sim SEED=n TRACE=file`` traces a simulation that
+uses only the features of the model.
 
 Source: etcd-io/raft, state_trace.go, tla/etcdraft.tla and tla/Traceetcdraft.tla.
 """
@@ -58,18 +57,18 @@ _ACTIONS: Final = {
 
 
 class Tracer:
-    """Writes the steps of one or more cores; ``write`` takes a line with its end."""
+    """Writes the steps of one or more cores. ``write`` is called with each line, including its newline."""
 
     def __init__(self, write: Callable[[str], object]) -> None:
         self._write = write
         self._stored: dict[NodeId, list[list[str]]] = {}
-        """The members that each node had when it was last ready, which a restart begins with."""
+        """Each node's configuration at its last `Ready`, which is the initial state after a restart."""
         self._restarting: set[NodeId] = set()
         self._left_out: set[tuple[NodeId, NodeId, Term]] = set()
-        """Voter, candidate and term of votes that are left out."""
+        """The (voter, candidate, term) of each vote request that was omitted."""
 
     def begins(self, core: Core, membership: Membership) -> None:
-        """Write that a member begins, or take note that it begins again."""
+        """Write a member's initial state or, if it was traced before, mark it as restarting."""
         if core.id in self._stored:
             self._restarting.add(core.id)
             return
@@ -77,7 +76,7 @@ class Tracer:
         self.change_applied(core, membership)
 
     def node(self, name: str, core: Core) -> None:
-        """Write a step that only the member itself takes part in."""
+        """Write a local step, which involves no message."""
         if name == "BecomeFollower" and core.id in self._restarting:
             self._restarting.discard(core.id)
             stored = self._stored[core.id]
@@ -90,7 +89,7 @@ class Tracer:
             self._stored[core.id] = _conf(core.membership)
 
     def sent(self, core: Core, message: Message) -> None:
-        """Write that ``message`` was queued; an append with the sender's own progress."""
+        """Write that ``message`` was queued. An append also records the sender's own progress."""
         if message.type not in _EVENTS or self._is_left_out(core.id, message.to, message):
             return
         is_append = _EVENTS[message.type][0] == "MsgApp"
@@ -101,7 +100,7 @@ class Tracer:
         self._event(f"Send{_EVENTS[message.type][1]}", core, msg=_message(message), **extra)
 
     def received(self, core: Core, message: Message) -> None:
-        """Write that ``message`` was taken, before it changes anything."""
+        """Write that ``message`` was received. Call this before the message changes any state."""
         if message.type not in _EVENTS or self._is_left_out(message.from_, core.id, message):
             return
         if (
@@ -114,12 +113,12 @@ class Tracer:
         self._event(f"Receive{_EVENTS[message.type][1]}", core, msg=_message(message))
 
     def _is_left_out(self, voter: NodeId, candidate: NodeId, message: Message) -> bool:
-        """Tell whether a message is the answer to a request for a vote that was left out."""
+        """Return whether ``message`` is the response to an omitted vote request."""
         is_answer = message.type is MessageType.VOTE_RESPONSE
         return is_answer and (voter, candidate, message.term) in self._left_out
 
     def change_proposed(self, core: Core, change: ConfChange) -> None:
-        """Write a membership change that enters the log, unless it only leaves a joint one."""
+        """Write a proposed membership change, unless it only leaves a joint configuration."""
         changes = [
             {"nid": str(node), "action": _ACTIONS[op]}
             for op, node in change.changes
@@ -154,7 +153,7 @@ def _message(message: Message) -> dict[str, Any]:
     elif message.type is MessageType.APPEND:
         commit = min(commit, Index(message.index + count))
     elif message.type is MessageType.APPEND_RESPONSE and message.index == NO_INDEX:
-        reject = True  # Nobody accepts nothing: it tells of a later term.
+        reject = True  # An acknowledgement of index 0 only reports a higher term.
     return {
         "type": _EVENTS[message.type][0],
         "term": message.term,

@@ -1,1 +1,1 @@
-"""How nodes identify themselves on the wire: certificates for nodes, and TLS 1.3 between them."""
+"""Certificates, TLS, API tokens, deployment signatures and encryption keys."""

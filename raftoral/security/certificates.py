@@ -1,9 +1,10 @@
-"""The cluster's own certificate authority: made once, asked for one certificate a node.
+"""The cluster's certificate authority: create it once, then issue one certificate per node.
 
-Owns the files under one folder: ``ca.key`` and ``ca.crt``, and for each node a folder of its name
-with everything that this node needs and nothing else (``node.key``, ``node.crt``, ``ca.crt``). Never
-opens a socket. The rules it keeps: a key is readable by its owner alone from its first byte on, is
-never printed, and no file is replaced unless that was asked for.
+One folder holds ``ca.key`` and ``ca.crt``, plus a subfolder per node with exactly the files that the node needs
+(``node.key``, ``node.crt``, ``ca.crt``).
+
+A private key is readable only by its owner from the moment that its file is created, and is never printed.
+Existing files are replaced only on request.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ if TYPE_CHECKING:
 CA_LIFETIME: Final = timedelta(days=3_650)
 NODE_LIFETIME: Final = timedelta(days=365)
 BACKDATED: Final = timedelta(minutes=10)
-"""Certificates are valid from a little before they are made, for clocks that are behind."""
+"""Certificates are valid from shortly before they are issued, to tolerate slow clocks."""
 
 ALWAYS: Final = ("localhost", "127.0.0.1", "::1")
-"""Hosts that every certificate names: two nodes of one machine find each other by them."""
+"""Hosts included in every certificate, so that nodes on the same machine can reach each other."""
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What a certificate says: its node (None if it names no single one), its last moment, its number."""
+    """A certificate's node name (None unless it names exactly one node), expiry time and serial number."""
 
     node: str | None
     until: datetime
@@ -50,10 +51,10 @@ class Seen:
 def create_authority(
     folder: Path, cluster: str, now: datetime, *, force: bool = False
 ) -> tuple[Path, Path]:
-    """Make a key and a certificate that can issue others; return their paths.
+    """Create the CA's key and certificate, and return their paths.
 
-    ``cluster`` stands in the certificate, for people. Raises `UsageError` if there is an authority
-    already and ``force`` is not set: the nodes of the old one would not talk to those of the new.
+    ``cluster`` is included in the certificate for information only. Raises `UsageError` if a CA already exists
+    and ``force`` is not set, because nodes of the old CA could not connect to nodes of the new one.
     """
     if not 1 <= len(cluster) <= 64:
         raise UsageError(f"--cluster is a name of 1 to 64 characters, not {cluster!r:.80}")
@@ -89,12 +90,13 @@ def issue(
     force: bool = False,
     scopes: Sequence[str] = (),
 ) -> Path:
-    """Make a key and a certificate for the node called ``node``; return the folder they are in.
+    """Issue a key and a certificate for the node named ``node``, and return their folder.
 
-    With ``scopes`` it is for a client of the API instead, and no node takes it from a peer.
-    ``hosts`` are the names and addresses that others join it by, next to those of `ALWAYS`. Raises
-    `UsageError` for a name or host that cannot be, without an authority in ``folder``, and if
-    the node has a certificate already and ``force`` is not set.
+    ``hosts`` are the names and addresses by which others join the node, in addition to `ALWAYS`. With ``scopes``,
+    the certificate is for an API client instead, and no node accepts it from a peer.
+
+    Raises `UsageError` if a name or host is invalid, if ``folder`` has no CA, or if the node already has a
+    certificate and ``force`` is not set.
     """
     alternatives: list[x509.GeneralName] = [x509.DNSName(dns_name(checked_name(node)))]
     alternatives += [_host(each) for each in dict.fromkeys((*ALWAYS, *hosts))]
@@ -135,7 +137,7 @@ def issue(
 
 
 def inspect(path: str | Path) -> Seen:
-    """Return what the (first) certificate of a file says; `UsageError` if there is none in it."""
+    """Summarize the first certificate in a file. Raises `UsageError` if the file has none."""
     certificate = _load_certificate(Path(path))
     names: list[str] = []
     with suppress(x509.ExtensionNotFound):
@@ -183,7 +185,7 @@ def _authority(identifier: x509.SubjectKeyIdentifier) -> x509.AuthorityKeyIdenti
 
 
 def _host(host: str) -> x509.GeneralName:
-    """Return a host as a certificate holds it; never one that would pass for a node."""
+    """Convert a host to a subject alternative name. Raises `UsageError` if it is invalid or names a node."""
     try:
         return x509.IPAddress(ip_address(host.removeprefix("[").removesuffix("]")))
     except ValueError:
@@ -232,7 +234,7 @@ def _load_certificate(path: Path) -> x509.Certificate:
 
 
 def read(path: Path) -> bytes:
-    """Return a PEM file as UTF-8 with LF line ends; `UsageError` if it cannot be read."""
+    """Return a PEM file as UTF-8 with LF line endings. Raises `UsageError` if it cannot be read."""
     try:
         return read_text(path, "replace").encode()
     except NotText as error:
@@ -242,7 +244,7 @@ def read(path: Path) -> bytes:
 
 
 def refuse_to_replace(paths: Sequence[Path], force: bool) -> None:
-    """Raise `UsageError` if one of the files is there, unless ``force`` is set."""
+    """Raise `UsageError` if any of the files exists, unless ``force`` is set."""
     there = [path for path in paths if path.exists()]
     if there and not force:
         raise UsageError(f"{there[0]} is there already; say --force to replace it for good")
@@ -257,11 +259,11 @@ def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def write(path: Path, data: bytes, mode: int) -> None:
-    """Put a file in its place in one step: no reader sees half of it, or another mode."""
+    """Write a file atomically, so that no reader sees partial contents or a different mode."""
     partial = path.with_name(path.name + ".new")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        partial.unlink(missing_ok=True)  # A run that was cut off may have left it.
+        partial.unlink(missing_ok=True)  # An interrupted attempt may have left it.
         descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)

@@ -1,4 +1,4 @@
-"""The protocol of codecs, and the one that is included: AES-256-GCM with a ring of keys in a file."""
+"""The `Codec` protocol and its built-in implementation: AES-256-GCM with a key ring in a file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEY_BYTES: Final = 32
 ID_BYTES: Final = 4
 NONCE_BYTES: Final = 12
 HEAD_BYTES: Final = ID_BYTES + 2 * NONCE_BYTES
-"""Before each encrypted value: the id of its key, a salt and a nonce."""
+"""The header of each encrypted value: its key id, a salt and a nonce."""
 
 VALUES_PER_SALT: Final = 2**16
 """Each salt derives an AES key. With random nonces one key may encrypt only 2**32 values (NIST SP 800-38D, 8.3)."""
@@ -33,25 +33,26 @@ _CIPHERS_MAX: Final = 64
 
 
 class Codec(Protocol):
-    """Changes each value before it is stored or sent. It runs on the node's loop, so it must not block."""
+    """Transforms each value before it is stored or sent. It runs on the node's loop, so it must not block."""
 
     async def encode(self, data: bytes) -> bytes:
-        """Return what is stored in place of ``data``; it may differ each time."""
+        """Return the bytes to store in place of ``data``. They may differ from call to call."""
         ...
 
     async def decode(self, data: bytes) -> bytes:
-        """Return what `encode` was given. If this raises, the run waits and it is tried again."""
+        """Invert `encode`. If this raises, the run waits and the call is retried."""
         ...
 
     def digest(self, data: bytes) -> bytes:
-        """Return a keyed digest of 16 bytes or more: the same on every node, for the life of the cluster."""
+        """Return a keyed digest of at least 16 bytes, which is the same on every node for the cluster's life."""
         ...
 
 
 class KeyRing:
-    """The `Codec` of a file from `raftoral keys create`. All of its keys decrypt.
+    """A `Codec` that uses a key file from `raftoral keys create`. Any key in the file can decrypt.
 
-    `encode` uses the last key; a node that is given the ring itself uses the newest that every node has. The file is read again when it changes. Raises `UsageError` if it holds no keys.
+    `encode` uses the last key. A node that is given the ring itself uses the newest key that every node has. The
+    file is reloaded when it changes. Raises `UsageError` if it is not a valid key file.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -59,7 +60,7 @@ class KeyRing:
         self._seen: tuple[int, ...] = ()
         self._keyed: dict[bytes, hmac.HMAC] = {}
         self._salts: dict[bytes, Iterator[bytes]] = {}
-        """For each key: its id and the current salt, as often as that may still be used."""
+        """For each key, an iterator that yields its id and current salt as often as the salt may still be used."""
         self._ciphers: dict[bytes, AESGCM] = {}
         self._digest_key, self._keys = _read(self._path)
 
@@ -73,12 +74,12 @@ class KeyRing:
         return self._path
 
     def ids(self) -> list[bytes]:
-        """Return the ids of the keys that are in the file now, the oldest first; `CodecFailed` if it is unusable."""
+        """Return the ids of the keys now in the file, oldest first. Raises `CodecFailed` if it is unusable."""
         self._refresh()
         return [*self._keys]
 
     def has(self, key: bytes) -> bool:
-        """Return whether a key was in the file when that was last read."""
+        """Return whether a key id was in the file when it was last read."""
         return key in self._keys
 
     def encrypt(self, key: bytes, data: bytes) -> bytes:
@@ -91,7 +92,7 @@ class KeyRing:
         return head + self._cipher(salted).encrypt(nonce, data, head)
 
     async def decode(self, data: bytes) -> bytes:
-        """Return ``data`` decrypted; `CodecFailed` if its key is missing, or if it was changed."""
+        """Return ``data`` decrypted. Raises `CodecFailed` if its key is missing or the data was modified."""
         from cryptography.exceptions import InvalidTag
 
         head, name = data[:HEAD_BYTES], data[:ID_BYTES]
@@ -108,11 +109,11 @@ class KeyRing:
             raise CodecFailed(f"an encrypted value or its key {name.hex()} is damaged") from None
 
     def digest(self, data: bytes) -> bytes:
-        """Return the HMAC-SHA256 of ``data``, by a key that a rotation keeps."""
+        """Return the HMAC-SHA256 of ``data``, using a key that rotation does not change."""
         return self._hmac(self._digest_key, data)
 
     def _cipher(self, salted: bytes) -> AESGCM:
-        """Return the cipher for a key's id and a salt. Setting one up costs more than a small value does."""
+        """Return the cached cipher for a key id and salt. Creating one costs more than encrypting a small value."""
         cipher = self._ciphers.get(salted)
         if cipher is None:
             if len(self._ciphers) >= _CIPHERS_MAX:
@@ -122,7 +123,7 @@ class KeyRing:
         return cipher
 
     def _hmac(self, key: bytes, data: bytes) -> bytes:
-        # `hmac.digest` sets the key up again and releases the GIL, which costs more than a small value does.
+        # `hmac.digest` would set up the key again and release the GIL, which costs more than hashing a small value.
         if key not in self._keyed:
             self._keyed[key] = hmac.new(key, digestmod="sha256")
         mac = self._keyed[key].copy()
@@ -145,18 +146,20 @@ class KeyRing:
 
 @cache
 def _aes_gcm() -> type[AESGCM]:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Late: it is slow to load.
+    from cryptography.hazmat.primitives.ciphers.aead import (
+        AESGCM,
+    )  # Imported late: it is slow to load.
 
     return AESGCM
 
 
 def create_ring(path: Path) -> None:
-    """Write a new key file that only this user can read; `UsageError` if there is one."""
+    """Create a key file that only this user can read. Raises `UsageError` if it already exists."""
     _write(path, os.urandom(KEY_BYTES), {os.urandom(ID_BYTES): os.urandom(KEY_BYTES)})
 
 
 def rotate_ring(path: Path) -> str:
-    """Add a new last key, and return its id. The others stay."""
+    """Append a new key and return its id. The existing keys are kept."""
     with _locked(path) as real:
         digest_key, keys = _read(real)
         while (name := os.urandom(ID_BYTES)) in keys:
@@ -166,9 +169,10 @@ def rotate_ring(path: Path) -> str:
 
 
 def merge_rings(path: Path, other: Path) -> list[str]:
-    """Add the keys of ``other`` that ``path`` lacks, and return their ids; `UsageError` for another ring.
+    """Add the keys of ``other`` that ``path`` lacks, and return their ids.
 
-    An old key goes before the keys that followed it, so that it does not become the newest.
+    An old key is inserted before the keys that followed it, so that it does not become the newest. Raises
+    `UsageError` if the files belong to different rings.
     """
     their_digest_key, theirs = _read(other)
     with _locked(path) as real:
@@ -192,7 +196,7 @@ def merge_rings(path: Path, other: Path) -> list[str]:
 
 @contextmanager
 def _locked(path: Path) -> Iterator[Path]:
-    """Yield the file that ``path`` names or links to; concurrent changes take turns, so that none loses a key."""
+    """Lock the key file's folder, so that concurrent changes lose no key. Yield its path, following symlinks."""
     real = path.resolve() if path.is_symlink() else path
     with ExitStack() as held:
         try:

@@ -1,8 +1,8 @@
-"""How a certificate names a node: ``n1`` is the DNS name ``n1.node.raftoral``.
+"""The mapping between node names and certificates: ``n1`` is the DNS name ``n1.node.raftoral``.
 
-Owns that one mapping. The rule it keeps: a certificate names exactly one node, in full; a wildcard,
-a second name or none at all names no node. The suffix is a role, as in Nomad's
-``server.<region>.nomad``: it exists in no DNS, so no certificate for a host can pass for a node.
+A certificate must name exactly one node, in full. One with a wildcard, a second node name or no node name
+identifies no node. The suffix denotes a role, as in Nomad's ``server.<region>.nomad``. It does not exist in the
+DNS, so a host's certificate can never pass for a node's.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def checked_name(name: str) -> str:
-    """Return ``name`` if a certificate can carry it; `UsageError` says what it may consist of."""
+    """Return ``name`` if it is valid in a certificate. Otherwise raise `UsageError`."""
     if _NAME.fullmatch(name) is None:
         raise UsageError(
             f"a node with a certificate is named by 1 to 63 of a-z, 0-9 and - (not at the ends), "
@@ -31,17 +31,17 @@ def checked_name(name: str) -> str:
 
 
 def dns_name(name: str) -> str:
-    """Return the DNS name that stands for the node called ``name``."""
+    """Return the DNS name of the node named ``name``."""
     return name + SUFFIX
 
 
 def is_reserved(host: str) -> bool:
-    """Return whether a host name would pass for a node's."""
+    """Return whether a host name is in the domain reserved for node names."""
     return f".{host.lower().rstrip('.')}".endswith(SUFFIX)
 
 
 def node_of(dns_names: Iterable[str]) -> str | None:
-    """Return the node that a certificate with these DNS names belongs to; None if to no single one."""
+    """Return the node that a certificate's DNS names identify, or None unless there is exactly one."""
     found = {each for each in dns_names if is_reserved(each)}
     if len(found) != 1:
         return None

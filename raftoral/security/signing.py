@@ -1,7 +1,7 @@
-"""Signatures of deployments: only who has the private key can bring new code to nodes that ask for one.
+"""Sign and verify deployments, so that a node can accept new code only from holders of a private key.
 
-Owns the two files of a key pair (Ed25519, PEM) and what is signed: the stored bytes of all definitions together, so
-that no part of a deployment can be left out or exchanged.
+The key pair is Ed25519, in two PEM files. A signature covers the stored bytes of all definitions together, so no
+part of a deployment can be omitted or replaced.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 PURPOSE: Final = b"raftoral deployment 1\0"
-"""No signature for anything else can pass for one of a deployment."""
+"""Prefix of the signed data, so that a signature made for another purpose is never valid for a deployment."""
 
 _PEM: Final = serialization.Encoding.PEM
 
 
 def create_keys(folder: Path, *, force: bool = False) -> tuple[Path, Path]:
-    """Make ``deploy.key`` and ``deploy.pub``; return their paths."""
+    """Create ``deploy.key`` and ``deploy.pub``, and return their paths."""
     secret, public = folder / "deploy.key", folder / "deploy.pub"
     refuse_to_replace((secret, public), force)
     key = Ed25519PrivateKey.generate()
@@ -39,7 +39,7 @@ def create_keys(folder: Path, *, force: bool = False) -> tuple[Path, Path]:
 
 
 def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
-    """Return the signature of definitions by the private key in a file; `UsageError` if it has none."""
+    """Sign ``definitions`` with the private key in a file. Raises `UsageError` if the file has no such key."""
     try:
         key = serialization.load_pem_private_key(read(path), None)
     except (ValueError, TypeError):
@@ -52,10 +52,10 @@ def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
 
 
 class Verifier:
-    """Knows the public key that deployments have to be signed for."""
+    """Verifies the signatures of deployments against a public key."""
 
     def __init__(self, path: str | Path) -> None:
-        """Read the public key in a file; `UsageError` if it has none."""
+        """Load the public key from a file. Raises `UsageError` if the file has no such key."""
         try:
             key = serialization.load_pem_public_key(read(Path(path)))
         except ValueError:

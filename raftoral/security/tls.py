@@ -1,12 +1,13 @@
-"""TLS 1.3 between peers, without sockets: certificates of both ends, checked by both.
+"""Mutual TLS 1.3 between peers, without sockets.
 
-Owns the settings of TLS and what its failures mean in words. `Channel` takes what the wire
-delivered and gives what was sealed in it, and the other way round; the owner of the socket moves
-the bytes. The rules it keeps: TLS 1.3 only; each end shows a certificate of the cluster's CA that
-names one node; a dialler gets the node, or the host, that it dialled or nothing.
+This module configures TLS and translates its failures into readable messages. A `Channel` encrypts and decrypts
+bytes, and the socket's owner moves them.
 
-asyncio's own TLS is not used, because its server swallows why a handshake failed, counts a
-connection only after it, and cannot answer a peer that speaks no TLS.
+Only TLS 1.3 is allowed between peers. Each end must present a certificate from the cluster's CA that names one
+node. A dial succeeds only if it reaches the intended node or host.
+
+asyncio's own TLS is not used, because its server hides why a handshake failed, reports a connection only after
+the handshake, and cannot respond to a peer that does not use TLS.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _HANDSHAKE, _ALERT = 0x16, 0x15
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Where a node's certificates are: the CA's certificate, its own, and its own key."""
+    """The paths of a node's TLS files: the CA's certificate, the node's certificate, and its key."""
 
     ca: str
     cert: str
@@ -41,13 +42,13 @@ class TlsFiles:
 
     @classmethod
     def of_folder(cls, folder: str | Path) -> TlsFiles:
-        """Return the files of a folder that `raftoral certs issue` made."""
+        """Return the files in a folder created by `raftoral certs issue`."""
         path = Path(folder)
         return cls(str(path / "ca.crt"), str(path / "node.crt"), str(path / "node.key"))
 
 
 class Watched:
-    """Some files that may be replaced while the process runs."""
+    """Detects changes to files that may be replaced while the process runs."""
 
     def __init__(self, *paths: str) -> None:
         self._paths = [Path(each) for each in paths if each]
@@ -55,9 +56,9 @@ class Watched:
         self.changed()
 
     def changed(self) -> bool:
-        """Return whether one was written since the last call."""
+        """Return whether any of the files has changed since the last call."""
         before = self._seen
-        with suppress(OSError):  # It is being replaced; the next call sees the new one.
+        with suppress(OSError):  # A file is being replaced; the next call will see the new one.
             self._seen = [
                 (each.st_mtime_ns, each.st_ino, each.st_size)
                 for each in map(Path.stat, self._paths)
@@ -66,20 +67,20 @@ class Watched:
 
 
 def serial_of(certificate: dict[str, Any]) -> str:
-    """Return the serial number of a certificate as `ssl` describes it, in hexadecimal digits."""
+    """Return the hexadecimal serial number of a certificate from `ssl`'s ``getpeercert``."""
     return f"{int(certificate['serialNumber'], 16):x}"
 
 
 def https_context(files: TlsFiles) -> ssl.SSLContext:
-    """Return the context of an HTTP server. A client may show a certificate, if ``files`` has an authority."""
+    """Return an HTTPS server context. If ``files`` includes a CA, clients may present a certificate."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, files)
     context.verify_mode = ssl.CERT_OPTIONAL if files.ca else ssl.CERT_NONE
-    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Some load balancers have nothing newer.
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Some load balancers support nothing newer.
     return context
 
 
 def client_context(folder: str | Path) -> ssl.SSLContext:
-    """Return the context of an HTTP client that trusts ``ca.crt`` there, and shows the certificate beside it, if any."""
+    """Return an HTTPS client context that trusts the folder's ``ca.crt`` and presents its certificate, if any."""
     files = TlsFiles.of_folder(folder)
     try:
         with _plain_pem(files.ca) as ca:
@@ -94,12 +95,13 @@ def client_context(folder: str | Path) -> ssl.SSLContext:
 
 
 class Tls:
-    """The certificates of one node, loaded; makes a `Channel` for each connection."""
+    """A node's loaded certificates. Creates a `Channel` for each connection."""
 
     def __init__(self, files: TlsFiles, now: datetime, mode: str = "require") -> None:
-        """Raises `UsageError` if a file is missing, expired at ``now``, or fits no other.
+        """Load the files. Raises `UsageError` if one is missing, expired at ``now``, or does not match the others.
 
-        In the ``mode`` accept a node takes both kinds of connections and makes plain ones; in prefer it makes TLS ones.
+        In ``mode`` "accept" and "prefer", the node accepts both plaintext and TLS connections. It dials in
+        plaintext with "accept", and with TLS otherwise.
         """
         self.mode = mode
         self.name = ""
@@ -110,7 +112,7 @@ class Tls:
         self._load(files, now)
 
     def renew(self, now: datetime) -> None:
-        """Use the files for new connections if they have changed; `UsageError`, and no change, if they are bad."""
+        """Reload changed files for new connections. If they are invalid, keep the old ones and raise `UsageError`."""
         if self._watched.changed():
             self._load(self._files, now)
 
@@ -121,7 +123,7 @@ class Tls:
                     f"there is no file {path}; make certificates with `raftoral certs init` and "
                     "`raftoral certs issue NAME`, then say --tls DIR/NAME"
                 )
-        # Late, because only a node with certificates pays for the import.
+        # Imported late, so that only nodes with certificates pay for it.
         from raftoral.security.certificates import inspect
 
         seen, authority = inspect(files.cert), inspect(files.ca)
@@ -144,7 +146,7 @@ class Tls:
             _context(ssl.PROTOCOL_TLS_SERVER, files),
             _context(ssl.PROTOCOL_TLS_CLIENT, files),
         )
-        self._server.num_tickets = 0  # Nothing is resumed: each connection proves itself.
+        self._server.num_tickets = 0  # No session resumption: every connection is authenticated.
         self.name, self.until, self.authority_until = seen.node, seen.until, authority.until
         self.key_is_open = is_exposed(files.key)
         """Whether others on this machine can read the key."""
@@ -154,7 +156,7 @@ class Tls:
         return Channel(self._server, None, "", self.revoked, optional=self.mode != "require")
 
     def dial_node(self, name: str) -> Channel:
-        """Return the dialling end of a connection that must lead to the node called ``name``."""
+        """Return the dialling end of a connection that must reach the node named ``name``."""
         return Channel(
             self._client,
             dns_name(name),
@@ -173,10 +175,10 @@ class Tls:
 
 
 class Channel:
-    """One end of one connection: sealed bytes in, plain bytes out, and back.
+    """One end of a TLS connection, operating on bytes in memory.
 
-    ``secured`` is set once the other end has shown whose certificate it has; ``peer`` is then the
-    name of its node. What `receive` and `send` make for the wire is fetched with `outgoing`.
+    ``secured`` is set once the other end's certificate is verified, and ``peer`` is then its node name. After
+    `receive` and `send`, call `outgoing` for the bytes to write to the socket.
     """
 
     def __init__(
@@ -188,7 +190,7 @@ class Channel:
         *,
         optional: bool = False,
     ) -> None:
-        """``wanted`` is the node to reach, None at the listening end; else ``other``."""
+        """``wanted`` is the name to verify, or None at the listening end. ``other`` is the mismatch error."""
         self._revoked, self._optional, self._serial = revoked, optional, ""
         self.secured = False
         self.peer = ""
@@ -203,13 +205,13 @@ class Channel:
             self._guarded(self._tls.do_handshake)
 
     def is_unused(self, data: bytes) -> bool:
-        """Return whether these first bytes begin a plain connection, and that is allowed."""
+        """Return whether these first bytes start a plaintext connection, and this channel allows that."""
         return self._optional and not self._began and data[0] not in (_HANDSHAKE, _ALERT)
 
     def receive(self, data: bytes) -> bytes:
-        """Return what became readable; `NotTrusted` with the reason ends the connection.
+        """Process received bytes and return the plaintext. On `NotTrusted`, close the connection.
 
-        Fetch `outgoing` in either case: an alert in it says why to the other end.
+        Call `outgoing` even after an error: it holds the alert that gives the other end the reason.
         """
         if data and not self._began:
             self._began = True
@@ -222,24 +224,24 @@ class Channel:
         self._incoming.write(data)
         pieces: list[bytes] = []
         self._guarded(lambda: self._read(pieces))
-        if self._serial in self._revoked:  # At each read, so that an open connection ends too.
+        if self._serial in self._revoked:  # Checked on every read, to close open connections too.
             raise NotTrusted(
                 "its certificate is revoked; issue a new one with `raftoral certs issue NAME --force`"
             )
         return b"".join(pieces)
 
     def send(self, data: bytes) -> None:
-        """Seal ``data``; only once `secured`."""
+        """Encrypt ``data``. Call this only once the channel is `secured`."""
         self._guarded(lambda: self._tls.write(data))
 
     def outgoing(self) -> bytes:
-        """Return what the wire should carry now."""
+        """Return the pending bytes to write to the socket."""
         return self._outgoing.read()
 
     def close(self) -> None:
-        """Say goodbye, as far as the handshake came."""
+        """Queue a close_notify alert, if the handshake has finished."""
         if self.secured:
-            # It wants the other end's goodbye, which we do not wait for.
+            # unwrap raises because it needs the other end's close_notify, which we do not wait for.
             with suppress(ssl.SSLError):
                 self._tls.unwrap()
 
@@ -270,10 +272,10 @@ class Channel:
 
 
 class NotTls(NotTrusted):
-    """The other end speaks something else than TLS."""
+    """One end of the connection uses TLS and the other does not."""
 
     def __init__(self, *, with_tls: str, without: str) -> None:
-        # The same words at both ends, so none that would be another node at the other end.
+        # Both ends report this same message, so it must not say "this node".
         super().__init__(
             f"the {with_tls} node speaks TLS, the {without} one does not; start both with --tls, or "
             "both without"
@@ -285,8 +287,8 @@ LISTENER_SPEAKS_TLS: Final = str(NotTls(with_tls="listening", without="dialling"
 
 
 def refuse_tls(first: bytes) -> None:
-    """Raise `NotTls` if a connection to a node without TLS begins with these bytes of TLS."""
-    if first[:1] == bytes((_HANDSHAKE,)):  # No frame is so long that it begins with this.
+    """Raise `NotTls` if the first bytes received on a plaintext connection are a TLS handshake."""
+    if first[:1] == bytes((_HANDSHAKE,)):  # No valid frame length starts with this byte.
         raise NotTls(with_tls="dialling", without="listening")
 
 
@@ -308,7 +310,7 @@ def _plain_pem(name: str | Path) -> Iterator[Path]:
 
 def _load_chain(context: ssl.SSLContext, files: TlsFiles) -> None:
     with _plain_pem(files.cert) as cert, _plain_pem(files.key) as key:
-        # A key with a password is refused instead of asking for it on the terminal.
+        # Refuse a password-protected key instead of prompting on the terminal.
         context.load_cert_chain(cert, key, password=lambda: "")
 
 
@@ -329,13 +331,13 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-# ------------------------------------------------------------------ what went wrong, in words
+# ------------------------------------------------------------------ error messages
 _EXPIRED: Final = (
     "its certificate has expired; issue it a new one with `raftoral certs issue NAME --force`"
 )
 _OTHER_CA: Final = "its certificate is of another CA; the nodes of a cluster get theirs from one `raftoral certs init`"
 _VERIFY_WORDS: Final = {
-    7: _OTHER_CA,  # the same name, another key
+    7: _OTHER_CA,  # a CA with the same name but a different key
     9: "its certificate is not valid yet; compare the clocks of the machines",
     10: _EXPIRED,
     18: _OTHER_CA,
@@ -343,7 +345,7 @@ _VERIFY_WORDS: Final = {
     20: _OTHER_CA,
     21: _OTHER_CA,
 }
-_OTHER_NAME: Final = frozenset({62, 64})  # another host name, another IP address
+_OTHER_NAME: Final = frozenset({62, 64})  # host name mismatch, IP address mismatch
 _ALERT_WORDS: Final = {
     "CERTIFICATE_REQUIRED": "it wants a certificate from this node, which showed none",
     "UNKNOWN_CA": "it refuses this node's certificate, which is of another CA than its own",
@@ -366,7 +368,7 @@ _REASON_WORDS: Final = {
 
 
 def _words(error: ssl.SSLError, other: str) -> str:
-    """Return what a failure means and what to do; ``other`` is for a certificate of another."""
+    """Explain a TLS failure and what to do about it. ``other`` is the message for a name mismatch."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _OTHER_NAME:
             return other

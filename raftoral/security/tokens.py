@@ -1,4 +1,4 @@
-"""Tokens and their scopes. A token is made where it is asked for; the cluster gets only its digest."""
+"""API tokens and their scopes. The requester generates a token; the cluster receives only its digest."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ SCOPES: Final = ("read", "values", "act", "operate", "admin")
 
 
 def new_token() -> str:
-    """Return a token with 256 random bits. Scanners for leaked secrets can find it by its beginning."""
+    """Return a token with 256 random bits. Its prefix lets scanners for leaked secrets recognize it."""
     return f"rft_{secrets.token_hex(32)}"
 
 
 def digest_of(token: str) -> str:
-    """Return what is stored of a token. It is random, so a fast hash is enough."""
+    """Return the digest to store for a token. Tokens are random, so a fast hash is enough."""
     return sha256(token.encode()).hexdigest()
 
 
 def checked_scopes(given: str | Iterable[str]) -> list[str]:
-    """Return the scopes of a list, of ``read,act`` or of ``all``; `UsageError` for none, or an unknown one."""
+    """Parse scopes from a list, or a string like ``read,act`` or ``all``. Raises `UsageError` if empty or unknown."""
     names = {each.strip() for each in (given.split(",") if isinstance(given, str) else given)}
     if not names or names - {*SCOPES, "all"}:
         raise UsageError(
@@ -37,5 +37,5 @@ def checked_scopes(given: str | Iterable[str]) -> list[str]:
 
 
 def without_tokens(text: str) -> str:
-    """Return a text for a log."""
+    """Redact the tokens in a string, for logging."""
     return re.sub(r"rft_\w+", "rft_...", text)

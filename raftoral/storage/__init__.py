@@ -1,1 +1,1 @@
-"""Disk: logs, hard states and machine ranges of all groups of a node, in one database."""
+"""Persistent storage: the logs, hard states and state machines of all of a node's groups, in one database."""

@@ -1,12 +1,15 @@
-"""A backup file: the states of all groups of a cluster at one moment, one behind the other.
+"""The backup file format: a consistent copy of the states of all groups of a cluster.
 
-Owns the format and nothing else: bytes in, bytes out, no disk. The rule it keeps: a reader never takes
-a file for whole that is not what was written; but it knows that only at the end, so whoever reads must
-not use anything before.
+This module only encodes and decodes bytes. The reader detects any damage or truncation, but possibly only at the
+end of the file, so callers must not use the contents before they have read all of it.
 
-The file is a line that names the format, then parts: 1 letter, length (4), body. ``H`` [cluster, time
-in ms, node]; for each group ``G`` [group, index, term] and its machine as ``C`` chunks
-(`raftoral.storage.snapshots`); last ``Z``, the sha256 of everything before it.
+A file starts with a line that names the format, followed by parts. Each part is a letter (1 byte), a length (4
+bytes) and a body:
+
+- ``H``, once: [cluster, time in ms, node].
+- ``G``, for each group: [group, index, term], followed by its state machine in ``C`` chunks (see
+  `raftoral.storage.snapshots`).
+- ``Z``, last: the SHA-256 of everything before it.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ def is_end(tail: bytes) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """Of which cluster a backup is, when it was taken (milliseconds since 1970), and by which node."""
+    """The header of a backup: its cluster, when it was taken (ms since 1970), and the node that took it."""
 
     cluster: str
     at: Millis
@@ -48,7 +51,7 @@ class Head:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A group, and the last entry of its log that its state holds."""
+    """A group, and the last log entry that its state includes."""
 
     group: GroupId
     index: Index
@@ -64,26 +67,26 @@ class Source(Protocol):
 
 
 class BackupWriter:
-    """Makes the bytes of a backup; each method returns the next ones."""
+    """Encodes a backup. Each method returns the next bytes of the file."""
 
     def __init__(self) -> None:
         self._hash = sha256()
 
     def head(self, head: Head) -> bytes:
-        """Begin the file."""
+        """Return the format line and the header."""
         self._hash.update(FIRST_LINE)
         return FIRST_LINE + self._part(_HEAD, pack_record(astuple(head)))
 
     def group(self, place: Place) -> bytes:
-        """Begin a group."""
+        """Return the part that starts a group."""
         return self._part(_GROUP, pack_record(astuple(place)))
 
     def chunk(self, data: bytes) -> bytes:
-        """Go on with the group's machine."""
+        """Return a chunk of the current group's state."""
         return self._part(_CHUNK, data)
 
     def end(self) -> bytes:
-        """End the file."""
+        """Return the final part, with the checksum."""
         return self._part(_END, self._hash.digest())
 
     def _part(self, kind: bytes, body: bytes) -> bytes:
@@ -93,12 +96,12 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Reads a backup: `head`, then `groups`, to the end."""
+    """Decodes a backup. Read `head`, then iterate over `groups` to the end."""
 
     def __init__(self, source: Source, name: str) -> None:
-        """Read the head; ``name`` is what errors call the file.
+        """Read the header. ``name`` identifies the file in error messages.
 
-        Raises `UsageError` if this is no backup, `CorruptionError` if it is a damaged one.
+        Raises `UsageError` if the file is not a backup, and `CorruptionError` if it is damaged.
         """
         self._source = source
         self._name = name
@@ -112,9 +115,9 @@ class BackupReader:
         self.head = Head(cluster, Millis(at), NodeId(node))
 
     def groups(self) -> Iterator[tuple[Place, Iterator[bytes]]]:
-        """Yield each group with the chunks of its machine, which must be read before the next.
+        """Yield each group with an iterator over its chunks, which must be exhausted before the next group.
 
-        Raises `CorruptionError` if the file is damaged or incomplete, at its end at the latest.
+        Raises `CorruptionError` if the file is damaged or incomplete, at the latest when it reaches the end.
         """
         kind, body = self._part()
         while kind == _GROUP:
@@ -126,13 +129,13 @@ class BackupReader:
             raise self._damaged()
 
     def _chunks(self, behind: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
-        """Yield the chunks of one group, and leave the part that follows them in ``behind``."""
+        """Yield the chunks of one group, then append the part that follows them to ``behind``."""
         while (part := self._part())[0] == _CHUNK:
             yield part[1]
         behind.append(part)
 
     def _part(self) -> tuple[bytes, bytes]:
-        """Return kind and body of the next part; the last one is checked."""
+        """Return the kind and body of the next part. The final part's checksum is verified."""
         expected = self._hash.digest()
         kind, length = _PART.unpack(self._take(_PART.size))
         if length > CHUNK_BYTES_MAX:

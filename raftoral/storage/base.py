@@ -1,7 +1,10 @@
-"""The store of one node: whom it belongs to, its groups, and the one write for all of them.
+"""`NodeStore`: a node's identity and the stores of all its groups, on one `Disk`.
 
-The rules it keeps, over one `Disk`: one `flush` is one batch for all groups; a record that is not
-what was written is never returned; after the first failed write nothing more is written.
+Invariants:
+
+- Each `flush` writes one atomic batch for all groups.
+- A corrupt record is never returned.
+- After the first failed write, nothing more is written.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.storage.disk import Batch, Disk
 
 RELEASED: Final = "released"
-"""How an identity ends. Folders of commit a8fbda7 have format 1 and no such word."""
+"""The last field of an identity record. Folders of commit a8fbda7 have format 1 but lack this field."""
 
 
 class MigrationNeeded(UsageError):
@@ -40,9 +43,9 @@ class MigrationNeeded(UsageError):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a store belongs to: its cluster, and the node's number and name in it.
+    """The owner of a store: its cluster, and the node's id and name in that cluster.
 
-    A release that does not read ``format`` does not open the store.
+    A release that cannot read ``format`` refuses to open the store.
     """
 
     cluster: str
@@ -52,12 +55,12 @@ class Identity:
 
 
 class NodeStore:
-    """Everything one process stores, over one disk."""
+    """All persistent state of one node."""
 
     def __init__(self, disk: Disk, *, clock: Callable[[], float] = perf_counter) -> None:
-        """Open the store on ``disk``; ``clock`` gives seconds and measures the syncs.
+        """Open the store on ``disk``. ``clock`` returns seconds and is used to time syncs.
 
-        Raises `CorruptionError` or, if a newer version wrote it, `UsageError`.
+        Raises `CorruptionError` if the store is damaged, and `UsageError` if a newer release wrote it.
         """
         self.sync_seconds = 0.0
         """How long the last sync took."""
@@ -65,27 +68,27 @@ class NodeStore:
         self._clock = clock
         self._groups: dict[GroupId, GroupStore] = {}
         self.dirty: dict[GroupId, GroupStore] = {}
-        """The groups that have something to flush; for this package only."""
+        """The groups that have buffered writes. Internal to this package."""
         self.appended: dict[GroupId, GroupStore] = {}
-        """Those of them that have new entries; for this package only."""
+        """The dirty groups that have new log entries. Internal to this package."""
         self.state_can_wait = True
-        """Whether only entries and the writes of machines are buffered; for this package only."""
+        """Whether only log entries and state machine writes are buffered. Internal to this package."""
         self._unsynced = False
         self._failure: StorageFailed | None = None
         self._identity = self._read_identity()
 
     @property
     def path(self) -> str | None:
-        """The folder of the store; None if it is in memory."""
+        """The folder of the store, or None if it is in memory."""
         return self._disk.path
 
     # -------------------------------------------------------------- identity
     def identity(self) -> Identity | None:
-        """Return whom the store belongs to; None if it is new."""
+        """Return the store's identity, or None if the store is new."""
         return self._identity
 
     def set_identity(self, identity: Identity) -> None:
-        """Store ``identity``, synced; `UsageError` if the store already has another one."""
+        """Store and sync ``identity``. Raises `UsageError` if the store already has a different one."""
         if self._identity is not None:
             identity = replace(identity, format=self._identity.format)
         if self._identity not in (None, identity):
@@ -96,7 +99,7 @@ class NodeStore:
         self._write_identity(identity)
 
     def use_format(self, number: int) -> None:
-        """Let no release open this store any more that does not read a format; synced."""
+        """Raise the store's format to ``number`` and sync, locking out releases that cannot read that format."""
         if self._identity is not None and self._identity.format < number:
             self._write_identity(replace(self._identity, format=number))
 
@@ -113,7 +116,7 @@ class NodeStore:
         data = self._disk.get(key)
         if data is None:
             return None
-        # The format stands first: nothing behind it is known before it is checked.
+        # The format comes first, because it determines the meaning of the other fields.
         version, *fields = records.unseal(key, data, self.path)
         if not OLDEST <= version <= NEWEST:
             raise UsageError(
@@ -127,7 +130,7 @@ class NodeStore:
 
     @property
     def is_retired(self) -> bool:
-        """Whether the node has left its cluster, so that the store is of no more use."""
+        """Whether the node has left its cluster, so that the store can no longer be used."""
         data = self._disk.get(records.RETIRED_KEY)
         if data is None:
             return False
@@ -135,18 +138,18 @@ class NodeStore:
         return True
 
     def last_stopped(self) -> str:
-        """Return the node's last incarnation that stopped on purpose; empty if there is none."""
+        """Return the node's last incarnation that stopped cleanly, or an empty string."""
         data = self._disk.get(records.STOPPED_KEY)
         return "" if data is None else str(records.unseal(records.STOPPED_KEY, data, self.path)[0])
 
     def mark_stopped(self, incarnation: str) -> None:
-        """Record that this incarnation stops on purpose; synced."""
+        """Record that this incarnation is stopping cleanly, and sync."""
         batch = self._disk.batch()
         batch.put(records.STOPPED_KEY, records.seal(records.STOPPED_KEY, [incarnation]))
         self.write(batch, sync=True)
 
     def retire(self) -> None:
-        """Remove all groups and note that the node has left its cluster, in one synced batch."""
+        """Delete all groups and mark the node as having left its cluster, in one synced batch."""
         batch = self._disk.batch()
         for group in self.groups():
             batch.delete_range(records.group_prefix(group), records.group_end(group))
@@ -161,7 +164,7 @@ class NodeStore:
 
     # -------------------------------------------------------------- groups
     def groups(self) -> list[GroupId]:
-        """Return the groups that are stored or open, ascending."""
+        """Return the ids of the groups that are stored or open, in ascending order."""
         found = set(self._groups)
         low = records.group_prefix(GroupId(0))
         while (first := next(self._disk.scan(low, records.NODE), None)) is not None:
@@ -171,10 +174,10 @@ class NodeStore:
         return sorted(found)
 
     def group(self, group: GroupId) -> GroupStore:
-        """Return the store of ``group``, opened or created empty; always the same object.
+        """Return the store of ``group``, opening or creating it on first use.
 
-        Opening reads the whole log once; `CorruptionError` names the entry that is damaged or
-        missing. What a crash left of an import is removed here.
+        Opening verifies the whole log, and raises a `CorruptionError` that names any damaged or missing entry. It
+        also removes the remains of a snapshot import that a crash interrupted.
         """
         store = self._groups.get(group)
         if store is None:
@@ -182,10 +185,10 @@ class NodeStore:
         return store
 
     def drop(self, group: GroupId, *, keep_vote: bool = False) -> None:
-        """Remove all that ``group`` ever stored, synced; its open store must not be used again.
+        """Delete all data of ``group`` and sync. Its `GroupStore` must not be used again.
 
-        With ``keep_vote`` its term and its vote stay, and hold if the group is opened again: a member
-        that comes back must not vote a second time in a term.
+        With ``keep_vote``, the term and vote are kept, and restored if the group is opened again: a member that
+        rejoins must not vote twice in one term.
         """
         hard = self.group(group).initial_state()[0] if keep_vote else None
         store = self._groups.pop(group, None)
@@ -204,10 +207,10 @@ class NodeStore:
 
     # -------------------------------------------------------------- writing
     def flush(self, *, sync: bool) -> None:
-        """Write what all groups have buffered, as one batch; with ``sync``, wait for the disk.
+        """Write the buffers of all groups as one batch. With ``sync``, wait until it is durable.
 
-        A sync covers all that was ever flushed. Raises `StorageFailed` if a write or sync fails,
-        and at every later call: after a failed sync nobody knows what the disk holds.
+        A sync also covers all earlier flushes. Raises `StorageFailed` if a write or sync fails, and on every
+        later call, because the contents of the disk are unknown after a failed sync.
         """
         self._check()
         if self.dirty:
@@ -222,9 +225,10 @@ class NodeStore:
             self.write(None, sync=True)
 
     def sync_logs(self) -> None:
-        """Do `flush` with a sync, but leave what the machines have written for a later one, if that is possible.
+        """Like ``flush(sync=True)``, but defer the state machines' writes to a later flush if possible.
 
-        After a crash the logs bring it back. So a key that each entry changes is written once for many rounds.
+        After a crash those writes are recovered from the logs. Deferring them means that a key that every entry
+        changes is written once for many rounds.
         """
         if not (self.state_can_wait and self.appended):
             self.flush(sync=True)
@@ -236,7 +240,7 @@ class NodeStore:
         self.write(batch, sync=True)
 
     def close(self) -> None:
-        """Flush, sync and let go of the disk; after a failure, let go only."""
+        """Flush, sync and close the disk. After a failure, only close it."""
         failed = self._failure is not None
         try:
             if not failed:
@@ -244,13 +248,13 @@ class NodeStore:
         finally:
             self._failure = self._failure or StorageFailed("the store is closed")
             self._groups.clear()
-            # The disk complains again about what it has complained of.
+            # A disk that has failed may report the same error again.
             with suppress(StorageFailed) if failed else nullcontext():
                 self._disk.close()
 
-    # -------------------------------------------------------------- for this package only
+    # -------------------------------------------------------------- internal to this package
     def write(self, batch: Batch | None, *, sync: bool) -> None:
-        """Write ``batch`` (None: nothing new) to the disk; the first failure is the last write."""
+        """Write ``batch`` to the disk, or only sync if it is None. After one failure, all writes are refused."""
         self._check()
         started = self._clock()
         try:

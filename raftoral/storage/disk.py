@@ -1,8 +1,7 @@
-"""What a key-value engine must offer so that the stores of this package can live on it.
+"""The interface that a key-value engine must provide to the stores of this package.
 
-Owns nothing but three small protocols. The promises they name are the whole difference between
-memory and RocksDB; everything above them (`base`, `group`, `log`) is written once. Never knows a
-group or a log.
+The in-memory and RocksDB engines differ only in how they implement these three protocols. Everything above them
+(`base`, `group`, `log`) is shared. An engine has no notion of groups or logs.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Batch(Protocol):
-    """Writes that happen together or not at all, in the order in which they were added."""
+    """Writes that are applied atomically, in the order in which they were added."""
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set ``key``."""
@@ -30,7 +29,7 @@ class Batch(Protocol):
 
 
 class View(Protocol):
-    """Ordered keys to read. Damage that the engine notices is a `CorruptionError`."""
+    """Read access to ordered keys. Raises `CorruptionError` for any damage that the engine detects."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -39,23 +38,23 @@ class View(Protocol):
     def scan(
         self, low: bytes, high: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs with low <= key < high in key order, or backwards.
+        """Yield the pairs with low <= key < high, in key order or in reverse.
 
-        It sees the keys as they were when it began.
+        The scan does not see writes made after it started.
         """
         ...
 
     def close(self) -> None:
-        """Let go of what it holds; what was written survives unless the machine fails."""
+        """Release all resources. Earlier writes survive unless the operating system or the machine fails."""
         ...
 
 
 class Disk(View, Protocol):
-    """One engine, opened by one process. What was written is readable at once."""
+    """A key-value engine, opened by one process. Writes are readable immediately."""
 
     @property
     def path(self) -> str | None:
-        """The folder, or None where nothing outlives the process."""
+        """The folder, or None if the data does not outlive the process."""
         ...
 
     def batch(self) -> Batch:
@@ -63,17 +62,17 @@ class Disk(View, Protocol):
         ...
 
     def write(self, batch: Batch, *, sync: bool) -> None:
-        """Write ``batch``; with ``sync`` it and all before it are on the disk on return.
+        """Write ``batch``. With ``sync``, it and all earlier batches are durable on return.
 
-        After a crash a prefix of the batches is there, whole ones, and no synced one is missing.
-        Raises `StorageFailed` if anything went wrong; what is stored is then unknown.
+        A crash preserves a prefix of whole batches that includes every synced one. Raises `StorageFailed` on any
+        error, after which the stored state is unknown.
         """
         ...
 
     def sync(self) -> None:
-        """Return after everything written is on the disk; `StorageFailed` if it may not be."""
+        """Make all earlier writes durable. Raises `StorageFailed` if they may not be."""
         ...
 
     def view(self) -> View:
-        """Return the present state as a view that later writes do not change."""
+        """Return a view of the current state that later writes do not affect."""
         ...

@@ -1,7 +1,7 @@
-"""How much room a disk has left, and from when on a node saves it.
+"""Measure free disk space, and define the thresholds at which a node restricts its writes.
 
-Owns the limits. RocksDB writes before it frees anything: a log, a table for every few MB, and a second copy of
-what it compacts. So a node has to stop taking things in long before its disk is full.
+RocksDB writes before it frees anything: a log, a table every few MB, and a second copy of whatever it compacts. A
+node must therefore stop accepting work long before its disk is full.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ GIB: Final = 1024 * MIB
 
 
 class Level(IntEnum):
-    """How urgent it is, the worst last."""
+    """How short of space a disk is, from best to worst."""
 
     AMPLE = 0
     FILLING = 1
-    """It is time to free some."""
+    """An operator should free some space."""
     FULL = 2
-    """Groups that need the node take no new work; running work goes on."""
+    """Groups that depend on the node accept no new work. Work in progress continues."""
     LAST = 3
-    """What is left is for a clean end: the node makes way, or its groups write no more."""
+    """The rest is reserved for a clean shutdown: the node steps aside, or its groups stop writing."""
 
 
 class DiskSpace(NamedTuple):
-    """The bytes that are free on a disk, and all that it has; 0 of 0 for a node without a disk."""
+    """The free and total bytes of a disk. Both are 0 for a node without a disk."""
 
     free: int = 0
     size: int = 0
 
     @property
     def level(self) -> Level:
-        """How urgent it is to free some.
+        """How short of space the disk is.
 
-        New work needs a twentieth of the disk, but 64 MiB at least and 1 GiB at most; a quarter of a disk is
-        enough in any case.
+        New work needs 5% of the disk to be free, but at least 64 MiB and at most 1 GiB. A quarter of the disk is
+        always enough.
         """
         if not self.size:
             return Level.AMPLE
@@ -56,7 +56,7 @@ class DiskSpace(NamedTuple):
 
 
 def room_of(path: str) -> DiskSpace:
-    """Return the room of the disk that holds ``path``; `StorageFailed` if it does not answer."""
+    """Return the space on the disk that holds ``path``. Raises `StorageFailed` if it cannot be read."""
     try:
         seen = disk_usage(path)
     except OSError as error:
@@ -65,14 +65,15 @@ def room_of(path: str) -> DiskSpace:
 
 
 def group_level(voters: int, answering: Sequence[Level]) -> Level | None:
-    """Return the level of a group: that of the worst disk in its best majority.
+    """Return a group's level: that of the fullest disk in its best majority.
 
-    ``answering`` are the levels of those of its ``voters`` that answer; None if they are no majority.
+    ``answering`` holds the levels of the reachable voters, out of ``voters`` in total. Returns None if they are
+    not a majority.
     """
     majority = voters // 2 + 1
     return sorted(answering)[majority - 1] if len(answering) >= majority else None
 
 
 def in_words(size: int) -> str:
-    """Return a number of bytes for people, such as ``812 MB`` or ``1.5 GB``."""
+    """Format a size in bytes for display, such as ``812 MB`` or ``1.5 GB``."""
     return f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{size // 1_000_000} MB"

@@ -1,19 +1,21 @@
-"""The folder of a store: who uses it, and how far it was synced.
+"""The lock file and the sync mark of a data folder.
 
-Owns two small files beside the database. `lock` is held by one process, and says which it is and where it
-listens. `synced` holds the number of the last synced write, apart from the database: a database that comes
-back with fewer writes than that has lost something it had promised to keep. Never touches the database.
+Two small files live next to the database:
 
-The rule `synced` keeps: it is written after a sync, so it never claims too much; it is written to
-one of two places in turn, so a torn write leaves the other one; and it is synced itself once a
-second and not every time, so it costs no latency. After a power failure it may thus be a second
-late and notice that much less; after a mere crash of the process it is exact.
+- `lock` is held by one process, and records its pid and where it listens.
+- `synced` holds the sequence number of the last synced write. A database that reopens with fewer writes has lost
+  data that it reported as durable.
 
-It is written through a memory map: a `pwrite` after each sync took a third as long as the sync
-itself with three processes on one disk, because both wait for the file system's journal.
+The mark in `synced` is written after each sync, so it is never too high. It alternates between two slots, so a
+torn write leaves the other intact. The file itself is synced only once per second, so it adds no latency. After a
+power failure the mark may thus be a second old and miss a loss within that second. After a process crash it is
+exact.
 
-Source: Alagappan et al., "Protocol-Aware Recovery" (FAST 2018), section 3.3, on telling a torn
-write from a damaged one by an identifier stored elsewhere.
+The mark is written through a memory map. With three processes on one disk, a `pwrite` after each sync took a
+third as long as the sync itself, because both wait for the file system's journal.
+
+Source: Alagappan et al., "Protocol-Aware Recovery" (FAST 2018), section 3.3, on distinguishing a torn write from
+corruption by an identifier stored elsewhere.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ _DISK_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.
 
 
 class FolderInUse(UsageError):
-    """Another process uses the folder: ``process`` is its pid, ``note`` what it says of itself."""
+    """Another process has locked the folder. ``process`` is its pid and ``note`` is its note in the lock file."""
 
     process = ""
     note = ""
@@ -75,14 +77,16 @@ class FolderInUse(UsageError):
 
 
 class Claim:
-    """The right to use a data folder, which one process has until `close`, or until it ends."""
+    """An exclusive lock on a data folder, held until `close` or until the process exits."""
 
     def __init__(self, path: str, note: str = "", command: str = "") -> None:
-        """Claim the folder at ``path``; if only its last part is missing, it is made, for its owner alone.
+        """Lock the folder at ``path``. If it is missing but its parent exists, create it with mode 0700.
 
-        ``note`` is a line that others can read, ``command`` the management command that this process runs, if any.
-        Raises `FolderInUse` if another process has the folder, and `UsageError` or `StorageFailed` if it cannot
-        be used.
+        ``note`` is a line for other processes to read. ``command`` is the management command that this process is
+        running, if any.
+
+        Raises `FolderInUse` if another process holds the lock, and `UsageError` or `StorageFailed` if the folder
+        cannot be used.
         """
         require_unix("a data folder")
         holder = f"{os.getpid()} ({command})" if command else os.getpid()
@@ -114,14 +118,14 @@ class Claim:
         return other
 
     def close(self) -> None:
-        """Let others have the folder."""
+        """Release the lock."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
 
 def last_command(path: str) -> str:
-    """Return the ``command`` of the latest `Claim` to a folder, held or not; empty if it had none."""
+    """Return the ``command`` of the folder's latest `Claim`, even a released one, or an empty string."""
     try:
         holder = (Path(path) / "lock").read_text("utf-8", "replace").partition("\n")[0]
     except OSError:
@@ -130,14 +134,14 @@ def last_command(path: str) -> str:
 
 
 class Folder:
-    """A folder claimed for this process until `close`."""
+    """A data folder and its sync mark, locked by this process until `close`."""
 
     def __init__(
         self, path: str, claim: Claim | None = None, *, clock: Callable[[], float] = monotonic
     ) -> None:
-        """Open the folder at ``path`` with the ``claim`` to it; None claims it now, see `Claim`.
+        """Open the folder at ``path``, using ``claim`` or else acquiring a new `Claim`.
 
-        Raises `CorruptionError` if its mark is gone.
+        Raises `CorruptionError` if the sync mark is missing or damaged.
         """
         self.path = path
         self.database = str(Path(path) / "db")
@@ -158,11 +162,11 @@ class Folder:
                 "on this system, %s survives a crash of the node but not a power failure", path
             )
         self.synced = self._read_mark()
-        """The number of the last write that is known to be synced; 0 for a new folder."""
+        """The sequence number of the last write known to be synced, or 0 for a new folder."""
         self._map = mmap.mmap(self._mark, _MARK_BYTES)
 
     def mark(self, number: int) -> None:
-        """Note that the write ``number`` and all before it are synced; `StorageFailed`."""
+        """Record that all writes up to ``number`` are synced. May raise `StorageFailed`."""
         data = number.to_bytes(8, "big")
         self._turn ^= 1
         try:
@@ -177,19 +181,19 @@ class Folder:
         self.synced = number
 
     def close(self) -> None:
-        """Let go of the folder."""
+        """Close the sync mark and release the lock."""
         self._map.close()
         os.close(self._mark)
         self._claim.close()
 
     def _open_mark(self) -> int:
-        """Open the mark; make it, synced, before there is a database that could need it."""
+        """Open the mark file. In a new folder, create and sync it before the database exists."""
         path = Path(self.path) / "synced"
         if path.exists():
             return os.open(path, os.O_RDWR)
         if Path(self.database).exists():
             raise corruption(self.path, "the file `synced` is missing beside the database")
-        # Under another name until it is whole: a crash half-way must not look like damage.
+        # Write under a temporary name, so that a crash halfway does not look like corruption.
         draft = path.with_suffix(".new")
         mark = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         data = bytes(8)
@@ -202,9 +206,9 @@ class Folder:
         return mark
 
     def _hide(self) -> None:
-        """Keep other users out of the database, whose files RocksDB makes readable for all.
+        """Deny other users access to the database, whose files RocksDB creates world-readable.
 
-        The folder around it may have been there before and hold other things, so it stays as it is.
+        The enclosing folder is left unchanged, because it may have existed before and hold other files.
         """
         database = Path(self.database)
         database.mkdir(mode=0o700, exist_ok=True)

@@ -1,14 +1,13 @@
-"""The store of one group: its log, its hard state, its configuration and its machine's range.
+"""The store of one group: its log, hard state, configuration and state machine.
 
-The rules it keeps: what was buffered is readable at once; the machine's writes and `applied` share
-a batch. Never decides what to append, apply or compact.
+Buffered writes are readable immediately. The state machine's writes are always in the same batch as `applied`.
+The caller decides what to append, apply and compact.
 
-A group has two ranges for its machine, of which one is in use. A snapshot goes into the other one
-as it comes, while the group goes on; one small batch then changes their parts, so that installing
-takes no longer for a large machine than for a small one.
+A group has two key ranges for its state machine, of which one is active. An incoming snapshot is written to the
+spare range while the group keeps running. One small batch then swaps the ranges, so installing a snapshot takes
+the same time whatever its size.
 
-The last index and term are kept apart from the log, so that a lost end is noticed when the group is
-opened.
+The last index and term are also stored outside the log, so that a lost tail is detected when the group is opened.
 
 Source: Raft paper, sections 5 and 7; Alagappan et al., "Protocol-Aware Recovery" (FAST 2018).
 """
@@ -37,20 +36,20 @@ _CONF: Final = EntryKind.CONF
 
 CACHED_KEYS_MAX: Final = 256
 CACHED_BYTES_MAX: Final = 512
-"""A group keeps so many values of its machine in memory, each at most so large."""
+"""Limits of each group's cache of state machine values: the number of keys, and the size of one value."""
 
 
 class GroupStore:
-    """One group's log, states and machine range. It is the core's `LogReader`."""
+    """One group's log, Raft state and state machine. Implements the core's `LogReader`."""
 
     machine: Overlay
-    """The transaction that `apply` writes to; `stage` hands it over."""
+    """The transaction that `apply` writes to. `stage` moves its writes into the buffer."""
 
     applied: Index
-    """The index that the machine stands at, whether stored yet or not."""
+    """The applied index, which may not be on disk yet."""
 
     def __init__(self, node: NodeStore, disk: Disk, group: GroupId) -> None:
-        """Open or create ``group``; call `NodeStore.group` for it."""
+        """Open or create ``group``. Use `NodeStore.group` instead of calling this directly."""
         self.group = group
         self._node = node
         self._dirty = node.dirty
@@ -65,14 +64,14 @@ class GroupStore:
         self._load()
 
     def abandon(self) -> None:
-        """Drop the cache and an import under way; `NodeStore.drop` calls it."""
+        """Drop the cache and abort any import. Called by `NodeStore.drop`."""
         self._machine.forget()
         if self._importing is not None:
             self._importing.abort()
 
     # -------------------------------------------------------------- opening
     def _load(self) -> None:
-        """Read everything from the disk; remove what is left of an import first."""
+        """Remove the remains of any interrupted import, then load the group from disk."""
         self._unstaged_conf: ConfState | None = None
         self._use_range((self._read(records.RANGE) or [0])[0])
         self._clear_spare()
@@ -91,12 +90,12 @@ class GroupStore:
         }
         """The last committed entry that each other member is known to have on its disk."""
         self._commit_counts = False
-        """Whether the next batch has to hold the commit index; see `set_hard_state`."""
+        """Whether the next batch must include the commit index; see `set_hard_state`."""
         self.log.load(Index(base[0]), Term(base[1]))
         self._check_log()
 
     def _use_range(self, which: int) -> None:
-        """Let the machine live in one of the two ranges; the other one is for imports."""
+        """Select the state machine's active range. The other range is the spare, for imports."""
         self._range = which
         self._machine.prefix = self._prefix + records.MACHINES[which]
         self._machine.forget()
@@ -110,7 +109,7 @@ class GroupStore:
             self._node.write(batch, sync=False)
 
     def _create(self) -> None:
-        """Begin a group; its absence is only believed if nothing else of it is there either."""
+        """Initialize a new group. Raises `CorruptionError` if any of its keys already exist."""
         behind = records.group_end(self.group)
         first = next(self._disk.scan(self._prefix, behind), None)
         if first is not None:
@@ -122,7 +121,7 @@ class GroupStore:
     def _read_hard(self) -> HardState:
         fields = self._read(records.HARD)
         if fields is None:
-            # Not a new member, perhaps: this node may have been in the group before.
+            # This node may have been in the group before, in which case its old vote still applies.
             key = records.vote_key(self.group)
             data = self._disk.get(key)
             if data is None:
@@ -132,7 +131,7 @@ class GroupStore:
         return HardState(Term(term), NodeId(vote), max(Index(commit), self.applied))
 
     def _check_log(self) -> None:
-        """Raise `CorruptionError` unless the log ends where it was written to end."""
+        """Raise `CorruptionError` unless the log matches the stored tail, applied index and commit index."""
         first, last = self.log.first, self.log.last
         tail = self._read(records.TAIL) or [self.log.base, self.log.base_term]
         if tail != [last, self.log.term(last)]:
@@ -155,11 +154,11 @@ class GroupStore:
         return self._hard, self._conf
 
     def first_index(self) -> Index:
-        """Return the index behind the compacted ones, whether an entry is there or not."""
+        """Return the first index that has not been compacted, even if the log is empty."""
         return self.log.first
 
     def last_index(self) -> Index:
-        """Return the index of the last entry; `first_index` - 1 if there is none."""
+        """Return the last index, or ``first_index() - 1`` if the log is empty."""
         return self.log.last
 
     def term(self, index: Index) -> Term:
@@ -170,15 +169,15 @@ class GroupStore:
         return self.log.term(index)
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return the entries of [low, high), cut to ``bytes_max`` but at least one.
+        """Return the entries in [low, high), limited to ``bytes_max`` but at least one.
 
-        An entry counts its data and `ENTRY_OVERHEAD_BYTES`. Raises `CompactedError` if ``low`` is
-        below the first and `MissingError` if ``high - 1`` is above the last.
+        An entry's size is that of its data plus `ENTRY_OVERHEAD_BYTES`. Raises `CompactedError` if ``low`` is
+        before the first index, and `MissingError` if ``high - 1`` is after the last.
         """
         return self.log.entries(low, high, bytes_max)
 
     def snapshot(self) -> Snapshot:
-        """Return the present state's meta data; the data itself comes from `export`."""
+        """Return a snapshot with only the metadata of the current state. Use `export` for the data."""
         return Snapshot(self._meta())
 
     def _meta(self) -> SnapshotMeta:
@@ -186,9 +185,9 @@ class GroupStore:
 
     # -------------------------------------------------------------- writing the log
     def bootstrap(self, meta: SnapshotMeta) -> None:
-        """Begin a fresh group behind ``meta``, whose state the caller puts into `machine`.
+        """Initialize a new group at ``meta``. The caller writes the matching state to `machine`.
 
-        Raises `UsageError` if the group already has a log or a state.
+        Raises `UsageError` if the group already has a log or a hard state.
         """
         if self.log.last or self._hard != HardState():
             raise UsageError(f"group {self.group} has begun already, at index {self.log.last}")
@@ -196,10 +195,9 @@ class GroupStore:
         self._set(records.TAIL, [meta.index, meta.term])
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Buffer ``entries``, which follow each other; they replace what stands at their place.
+        """Buffer the contiguous ``entries``, replacing any entries at or after the first one's index.
 
-        Entries behind the last of them go too. The first one continues the log or replaces
-        something that is not applied yet.
+        The first entry must continue the log or replace an entry that is not applied yet.
         """
         if not entries:
             return
@@ -213,13 +211,13 @@ class GroupStore:
                 self._node.state_can_wait = False
 
     def set_hard_state(self, hard: HardState) -> None:
-        """Take term, vote and commit index; the first two are buffered when they change.
+        """Set the hard state. A write is buffered only if the term or the vote changed.
 
-        A commit index alone is not worth a write: the next leader tells it, and `applied` is known.
-        But a member that holds a change of the membership has to know, whatever else it loses, that
-        the change before is committed. Else it might stand for election among those of two changes
-        ago, whose majority and that of now may share nobody. So the commit index is stored in one
-        batch with such an entry; the leader made it only when the one before was committed.
+        The commit index alone is not worth a write: the next leader resends it, and `applied` is stored anyway.
+        There is one exception. A member that stores a membership change must remember that the previous change is
+        committed. Otherwise it could campaign in the configuration of two changes ago, whose majority need not
+        overlap the current one. So the commit index is stored in the same batch as such an entry, which the
+        leader appends only after the previous change has committed.
         """
         vouched = hard.term != self._hard.term or hard.vote != self._hard.vote
         self._hard = hard
@@ -232,14 +230,14 @@ class GroupStore:
         self._set(records.CONF, conf.to_wire())
 
     def set_acknowledged(self, known: Mapping[NodeId, tuple[Index, Term]]) -> None:
-        """Buffer which entries other members have; nothing waits for it."""
+        """Buffer the record of which entries the other members have. It needs no sync."""
         self.acknowledged = dict(known)
         self._set(records.ACKNOWLEDGED, [[node, *entry] for node, entry in known.items()])
 
     def compact(self, index: Index) -> None:
         """Buffer the removal of the entries up to ``index``, which must be applied.
 
-        The term of ``index`` stays known. An index that is compacted already changes nothing.
+        The term of ``index`` remains available. Does nothing if ``index`` is already compacted.
         """
         if index <= self.log.base:
             return
@@ -249,7 +247,7 @@ class GroupStore:
         self._set(records.BASE, [index, self.log.base_term])
 
     def _begin(self, meta: SnapshotMeta) -> None:
-        """Set everything in memory to the state behind ``meta`` and buffer it."""
+        """Reset the in-memory state to ``meta`` and buffer the corresponding records."""
         self.log.restart(meta.index, meta.term)
         self._set(records.BASE, [meta.index, meta.term])
         self.set_conf(meta.conf)
@@ -261,15 +259,15 @@ class GroupStore:
             HardState(max(hard.term, meta.term), vote, max(hard.commit, meta.index))
         )
 
-    # -------------------------------------------------------------- the machine
+    # -------------------------------------------------------------- the state machine
     def set_applied(self, index: Index, conf: ConfState | None = None) -> None:
-        """Say that `machine` holds all up to ``index``; ``conf`` if that changed the members."""
+        """Record that `machine` includes all entries up to ``index``. Pass ``conf`` if the membership changed."""
         self.applied = index
         if conf is not None:
             self._conf = self._unstaged_conf = conf
 
     def stage(self) -> None:
-        """Buffer what `machine` was written, with `applied`: one flush takes them together."""
+        """Buffer the writes to `machine` together with `applied`, so that they are flushed atomically."""
         self._staged.absorb(self.machine)
         self._pending[records.APPLIED] = [self.applied]
         self._dirty[self.group] = self
@@ -279,16 +277,16 @@ class GroupStore:
 
     # -------------------------------------------------------------- snapshots
     def export(self) -> SnapshotExport:
-        """Return the machine at `applied` as a stream that later writes do not change.
+        """Return a stream of the state machine as of `applied`, which later writes do not affect.
 
-        Flushes first, without a sync. What is in `machine` must have been staged.
+        Flushes first, without a sync. All writes to `machine` must have been staged.
         """
         assert not self.machine.writes, "staged first: a snapshot is never taken inside apply"
         self._node.flush(sync=False)
         return SnapshotExport(self._disk.view(), self._machine.prefix, self._meta())
 
     def importer(self, meta: SnapshotMeta) -> SnapshotImport:
-        """Begin to take in a snapshot; one that was under way is dropped."""
+        """Start importing a snapshot, aborting any import in progress."""
         if self._importing is not None:
             self._importing.abort()
         self._node.flush(sync=False)
@@ -298,12 +296,12 @@ class GroupStore:
         return self._importing
 
     def _install(self, meta: SnapshotMeta) -> bool:
-        """Replace the group by what was imported unless it is not needed."""
+        """Replace the group's state with the imported snapshot. Return False if the snapshot is not needed."""
         self._importing = None
         if meta.index <= self.applied:
             return False
         log = self.log
-        # Entries behind it may have been acknowledged: Raft paper, figure 13, rule 6.
+        # Keep the log, whose later entries may have been acknowledged: Raft paper, figure 13, rule 6.
         if log.base <= meta.index <= log.last and log.term(meta.index) == meta.term:
             return False
         assert not self.machine.writes, "an import never comes inside apply"
@@ -316,14 +314,14 @@ class GroupStore:
         self._set(records.TAIL, [meta.index, meta.term])
         self._set(records.RANGE, [1 - self._range])
         self._collect_records(batch)
-        # The chunks were written before, without a sync: this one covers them too.
+        # This sync also covers the chunks, which were written earlier without one.
         self._node.write(batch, sync=True)
         self._use_range(1 - self._range)
         return True
 
     # -------------------------------------------------------------- the buffer
     def collect(self, batch: Batch) -> None:
-        """Move everything buffered into ``batch``; `NodeStore.flush` calls it."""
+        """Move all buffered writes into ``batch``. Called by `NodeStore.flush`."""
         self.log.collect(batch)
         if self._commit_counts:
             self._set(records.HARD, list(self._hard))
@@ -333,7 +331,7 @@ class GroupStore:
         self._staged.clear()
 
     def collect_log(self, batch: Batch) -> None:
-        """Move only the new entries into ``batch``; `NodeStore.sync_logs` calls it."""
+        """Move only the new log entries into ``batch``. Called by `NodeStore.sync_logs`."""
         self.log.collect(batch)
         key = self._prefix + records.TAIL
         batch.put(key, records.seal(key, self._pending.pop(records.TAIL)))
@@ -356,9 +354,9 @@ class GroupStore:
 
 
 class _MachineRange:
-    """The stored part of a machine's range, keys without the prefix.
+    """The stored part of a state machine's key range. Keys exclude the range's prefix.
 
-    Small values that were read stay in a cache: each entry reads the clock, counters and the record of its run.
+    Small values are cached, because applying each entry reads the clock, counters and the record of its run.
     """
 
     prefix: bytes

@@ -1,8 +1,8 @@
-"""Opens the store of commit a8fbda7, and puts a migrated one in its place. Imported only for that.
+"""Open a store written by commit a8fbda7 and swap in its migrated copy. Imported only for a migration.
 
-The new store is built in ``migrating/new``; until it is complete, the data folder is what a8fbda7 left.
-Renaming ``db`` to ``migrating/db`` commits the migration. Every step behind that is repeated after a
-crash, and the last one renames ``migrating``, which is then the original data folder, to `ORIGINAL`.
+The new store is built in ``migrating/new``; until it is complete, the original is untouched. Renaming ``db`` to
+``migrating/db`` commits the migration. Every later step can be repeated after a crash. The last one renames
+``migrating``, which by then holds the original data folder, to `ORIGINAL`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ORIGINAL: Final = "before-migration"
 
 
 class LegacyStore(RocksNodeStore):
-    """A store of a8fbda7. Its logs and Raft state have today's encoding; its machines do not."""
+    """A store of a8fbda7. Its logs and Raft state use the current encoding, but its state machines do not."""
 
     def _read_identity(self) -> Identity | None:
         key = records.IDENTITY_KEY
@@ -70,7 +70,7 @@ def finish(folder: Path) -> Path:
     new = work / "new"
     if (new / "db").exists():
         if (folder / "db").exists():
-            shutil.rmtree(folder / "db")  # An older release has tried to start here, and failed.
+            shutil.rmtree(folder / "db")  # Left by an older release that failed to start here.
         _move(new / "db", folder / "db")
     if (new / "synced").exists():
         _move(new / "synced", folder / "synced")

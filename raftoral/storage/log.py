@@ -1,8 +1,7 @@
-"""The log of one group: in memory what is not on the disk yet, and the last entry.
+"""The stored log of one group. Only unwritten entries and the last entry are kept in memory.
 
-Owns which entries there are, and which of them the disk still lacks. The rule it keeps: an entry that
-is not what was written is never returned. Never decides what to append or compact, nor when anything
-is written.
+`StoredLog` tracks which entries exist and which still have to be written, and never returns a corrupt entry. The
+caller decides what to append or compact, and when to write.
 
 Source: Raft paper, sections 5 and 7.
 """
@@ -25,20 +24,19 @@ if TYPE_CHECKING:
 
 
 class StoredLog:
-    """The entries of one group, from behind its base to the last."""
+    """The entries of one group, from ``base + 1`` to ``last``."""
 
     base: Index
-    """The entry before the first one, which is compacted; its term is still known."""
+    """The index of the last compacted entry. Its term is kept in `base_term`."""
     base_term: Term
     last: Index
-    """The last entry; the base if there is none."""
+    """The index of the last entry, or `base` if the log is empty."""
 
     _recent: list[Entry]
-    """The newest entries, from `_recent_first` to `last`; older ones are on the disk only."""
+    """The newest entries, from `_recent_first` to `last`. Older entries are only on disk."""
     _recent_first: Index
     _stored_first: Index
-    """The disk holds the entries from `_stored_first` to `_stored`, of which those before
-    `_unwritten` are as they should be."""
+    """The disk holds the entries from `_stored_first` to `_stored`. Those before `_unwritten` are up to date."""
     _stored: Index
     _unwritten: Index
 
@@ -49,7 +47,7 @@ class StoredLog:
         self.restart(Index(0), Term(0))
 
     def restart(self, base: Index, base_term: Term) -> None:
-        """Set the log in memory to an empty one behind the base; the disk is the caller's."""
+        """Reset to an empty log after ``base``. The caller must delete any entries on disk."""
         self.base, self.base_term = base, base_term
         self._recent = []
         self._recent_first = Index(base + 1)
@@ -59,7 +57,7 @@ class StoredLog:
         self._unwritten = Index(base + 1)
 
     def load(self, base: Index, base_term: Term) -> None:
-        """Read and check every entry behind the base; keep the last one."""
+        """Read and verify every entry after ``base``, keeping the last one in memory."""
         self.restart(base, base_term)
         for entry in self._stored_entries(self.first, NUMBER_MAX):
             self._recent = [entry]
@@ -69,7 +67,7 @@ class StoredLog:
     # -------------------------------------------------------------- reading
     @property
     def first(self) -> Index:
-        """The index behind the base, whether an entry is there or not."""
+        """The first index that has not been compacted, even if the log is empty."""
         return Index(self.base + 1)
 
     def term(self, index: Index) -> Term:
@@ -92,10 +90,10 @@ class StoredLog:
         return records.unseal_entry(key, data, self._disk.path)[0]
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return the entries of [low, high), cut to ``bytes_max`` but at least one.
+        """Return the entries in [low, high), limited to ``bytes_max`` but at least one.
 
-        An entry counts its data and `ENTRY_OVERHEAD_BYTES`. Raises `CompactedError` if ``low`` is
-        below the first and `MissingError` if ``high - 1`` is above the last.
+        An entry's size is that of its data plus `ENTRY_OVERHEAD_BYTES`. Raises `CompactedError` if ``low`` is
+        before the first index, and `MissingError` if ``high - 1`` is after the last.
         """
         if low <= self.base:
             raise CompactedError(f"entry {low} is compacted, the first is {self.base + 1}")
@@ -109,7 +107,7 @@ class StoredLog:
         return _cut(chain(older, newer), bytes_max)
 
     def _stored_entries(self, low: int, high: int) -> Iterator[Entry]:
-        """Yield the entries of [low, high) from the disk, each checked and none left out."""
+        """Yield the entries in [low, high) from disk. Raises `CorruptionError` if one is damaged or missing."""
         path = self._disk.path
         start, end = self.prefix + low.to_bytes(8, "big"), self.prefix + high.to_bytes(8, "big")
         expected = low
@@ -126,10 +124,7 @@ class StoredLog:
 
     # -------------------------------------------------------------- changing
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add ``entries``, at least one, which follow each other.
-
-        They replace what stands at their place and behind it.
-        """
+        """Append the contiguous, non-empty ``entries``, replacing any at or after the first one's index."""
         first = entries[0][1]
         assert first <= self.last + 1, (first, self.last)
         if first <= self.last:
@@ -139,7 +134,7 @@ class StoredLog:
         assert self.last == self._recent_first + len(self._recent) - 1, "entries leave a gap"
 
     def compact(self, index: Index) -> None:
-        """Drop the entries up to ``index``, which is one of them; its term stays known."""
+        """Drop the entries up to and including ``index``, which must be in the log. Its term is kept."""
         self.base_term = self.term(index)
         self.base = index
         if index >= self._recent_first:
@@ -147,7 +142,7 @@ class StoredLog:
         self._unwritten = max(self._unwritten, Index(index + 1))
 
     def _truncate(self, first: Index) -> None:
-        """Drop the entries from ``first`` on; what is stored of them goes with the next flush."""
+        """Drop the entries from ``first`` onwards. The next flush deletes them from disk."""
         if first < self._recent_first:
             self._recent_first = first
         del self._recent[first - self._recent_first :]
@@ -160,7 +155,7 @@ class StoredLog:
 
     # -------------------------------------------------------------- writing
     def collect(self, batch: Batch) -> None:
-        """Move into ``batch`` what makes the disk hold this log."""
+        """Add to ``batch`` the writes and deletions that bring the disk up to date with this log."""
         prefix, put = self.prefix, batch.put
         if self._stored_first <= self.base:
             if self._stored_first <= self._stored:
@@ -179,13 +174,13 @@ class StoredLog:
             )
         self._stored = self.last
         self._unwritten = Index(self.last + 1)
-        # The term of the last entry is asked for with each new one.
+        # Keep the last entry in memory: every append reads its term.
         if len(self._recent) > 1:
             self._recent, self._recent_first = self._recent[-1:], self.last
 
 
 def _cut(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:
-    """Return the first ``entries`` that together take ``bytes_max``, at least one."""
+    """Return the longest prefix of ``entries`` within ``bytes_max``, but at least one entry."""
     found: list[Entry] = []
     size = 0
     for entry in entries:

@@ -1,8 +1,8 @@
-"""A disk in memory: for tests, nodes without a folder, and the simulator.
+"""An in-memory `Disk`, for tests, the simulator, and nodes without a data folder.
 
-Owns `MemoryDisk`, which outlives the store on it as a disk outlives a process, and keeps its
-promises to the letter: after `crash` every synced batch is there, of the others a prefix, whole
-ones. Never rolls dice: the caller says how many unsynced batches survive and which write fails.
+A `MemoryDisk` outlives the store on it, as a real disk outlives a process. It gives only the guarantees that
+`Disk` specifies: `crash` keeps every synced batch and a prefix of the unsynced ones. It is deterministic: the
+caller chooses how many unsynced batches survive and which write fails.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class MemoryView:
 
     def __init__(self, pairs: MemoryKeyValue) -> None:
         self.pairs = pairs
-        """What is stored, synced or not; tests and the simulator may damage it."""
+        """The stored pairs, synced or not. Tests and the simulator may corrupt them."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -61,11 +61,11 @@ class MemoryView:
         return iter(list(self.pairs.between(low, high, reverse=reverse)))
 
     def close(self) -> None:
-        """Do nothing: memory stays as it is."""
+        """Do nothing; the data stays in memory."""
 
 
 class MemoryDisk(MemoryView):
-    """What would be on a disk. Keep it to open another store on it after a crash."""
+    """A simulated disk. Keep a reference to it to open a new store after `crash`."""
 
     path: str | None = None
 
@@ -77,11 +77,11 @@ class MemoryDisk(MemoryView):
 
     @property
     def unsynced(self) -> int:
-        """How many batches a crash may take away."""
+        """The number of batches that a crash may lose."""
         return len(self._undo)
 
     def crash(self, keep: int = 0) -> None:
-        """Lose the unsynced batches except the oldest ``keep``; a new store may open now."""
+        """Simulate a crash that loses all unsynced batches but the oldest ``keep``. Open a new store afterwards."""
         assert 0 <= keep <= self.unsynced, (keep, self.unsynced)
         while len(self._undo) > keep:
             for key, value in reversed(self._undo.pop()):
@@ -90,7 +90,7 @@ class MemoryDisk(MemoryView):
         self._failing = None
 
     def fail(self, reason: str, *, after: int = 0) -> None:
-        """Let every write and sync fail, once ``after`` more of them have worked."""
+        """Make every write and sync fail with ``reason``, once ``after`` more have succeeded."""
         self._failing, self._writes_left = reason, after
 
     def batch(self) -> MemoryBatch:
@@ -115,12 +115,12 @@ class MemoryDisk(MemoryView):
             self._undo.clear()
 
     def sync(self) -> None:
-        """Let everything written so far survive a crash."""
+        """Make all earlier writes survive a crash."""
         self._may_fail()
         self._undo.clear()
 
     def view(self) -> MemoryView:
-        """Return a copy of the present state."""
+        """Return a copy of the current state."""
         return MemoryView(MemoryKeyValue(self.pairs.items()))
 
     def _replace(self, key: bytes, value: bytes | None) -> None:
@@ -138,7 +138,7 @@ class MemoryDisk(MemoryView):
 
 
 class MemoryNodeStore(NodeStore):
-    """A store on a `MemoryDisk`, a new one unless given."""
+    """A store on the given `MemoryDisk`, or on a new one."""
 
     def __init__(
         self, disk: MemoryDisk | None = None, *, clock: Callable[[], float] = perf_counter

@@ -1,11 +1,11 @@
-"""The first keys of the ranges that a machine scans again and again, in memory.
+"""An in-memory cache of the first keys of frequently scanned key ranges.
 
 RocksDB keeps a deleted key as a tombstone until a compaction, and a scan steps over each one. Queues, mailboxes,
-outboxes and the indexes of live runs are emptied at the end at which they are read, so each scan would cost as
-much as all that has passed through. A `Front` knows every key of its range up to an edge, and the disk is read
-only behind that edge.
+outboxes and the indexes of live runs are emptied from the end at which they are read, so each scan would cost
+time proportional to everything that has ever passed through. A `Front` holds every key of its range up to an
+edge, and the disk is read only beyond that edge.
 
-This is a cache: it is neither stored nor replicated, and a scan yields the same pairs without it.
+The cache is neither stored nor replicated, and a scan yields the same pairs without it.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ if TYPE_CHECKING:
 FRONTS_MAX: Final = 64
 KEYS_MAX: Final = 128
 VALUE_BYTES_MAX: Final = 64
-"""A group has so many fronts of so many keys. Larger values are read from the disk."""
+"""Limits on fronts per group, keys per front, and the size of a cached value. Larger values are read from disk."""
 
 SCANS_BEFORE: Final = 2
-"""How often a range is scanned without a front: most ranges of a run are read once or twice."""
+"""Scans of a range before it is given a front. Most ranges of a run are read only once or twice."""
 COUNTED_MAX: Final = 512
 SHORT_PREFIX: Final = 10
-"""Scans of such prefixes, the indexes of a whole group, are counted apart, so that runs do not displace them."""
+"""Prefixes up to this length are group-wide indexes. Their scans are counted separately from those of runs.
+
+Otherwise the many ranges of runs would evict their counts.
+"""
 
 
 class Stored(Protocol):
@@ -54,13 +57,13 @@ class Front:
         self.reverse = reverse
         self.keys: list[bytes] = []
         self.values: dict[bytes, bytes | None] = {}
-        """None stands for a large value."""
+        """The cached values. None marks a value that is too large to cache."""
         self.uses = 0
         self.writes = 0
-        """Counts the writes to the range, so that a paused scan does not add what is outdated."""
+        """Counts the writes to the range, so that a suspended scan does not cache stale data."""
 
     def write(self, key: bytes, value: bytes | None) -> None:
-        """Follow a write to the range; None is a deletion."""
+        """Apply a write to the range. A value of None is a deletion."""
         self.writes += 1
         if not self.low <= key < self.high:
             return
@@ -89,7 +92,7 @@ class Front:
 
 
 class RangeCache:
-    """The fronts of one machine. Every write to its stored keys has to pass `write`."""
+    """The fronts of one state machine. Every write to its stored keys must be passed to `write`."""
 
     def __init__(self) -> None:
         self._fronts: dict[tuple[bytes, bool], Front] = {}
@@ -102,7 +105,7 @@ class RangeCache:
         self._keep([])
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:
-        """Follow the writes of a batch."""
+        """Update the fronts with the writes of a batch."""
         if not (shapes := self._shapes):
             return
         for key, value in writes.items():
@@ -116,7 +119,7 @@ class RangeCache:
         """Yield the pairs under ``prefix``; see `raftoral.kv.Reader.scan`."""
         low, high = prefix, prefix_end(prefix)
         front = self._fronts.get((prefix, reverse))
-        # The whole machine, which has no end, gets no front: a backup needs the keys of one moment.
+        # Never cache a scan of the whole state machine (no upper bound): a backup needs a consistent view.
         if front is None and not start and high is not None and self._is_frequent(prefix):
             front = self._add(prefix, Front(high if reverse else low, reverse=reverse))
         if start and reverse:
@@ -149,7 +152,7 @@ class RangeCache:
             front.uses //= 2
             self._enter(name[0], front)
         for front in before.values():
-            front.writes += 1  # A paused scan does not trust it any more.
+            front.writes += 1  # Invalidate the front for suspended scans.
 
     def _enter(self, prefix: bytes, front: Front) -> None:
         self._fronts[prefix, front.reverse] = front
@@ -159,7 +162,7 @@ class RangeCache:
 def _through(
     front: Front, stored: Stored, low: bytes, high: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the pairs with low <= key < high: those of the front, then those behind its edge, which extend it."""
+    """Yield the pairs with low <= key < high: first from the front, then from disk, extending the front."""
     reverse, writes = front.reverse, front.writes
     keys = front.keys[bisect_left(front.keys, low) : bisect_left(front.keys, high)]
     if reverse:

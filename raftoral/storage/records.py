@@ -1,20 +1,29 @@
-"""Keys and checksummed records: how a node's groups share one ordered map.
+"""The key layout and checksummed record format by which a node's groups share one ordered map.
 
-Owns the key layout and the bytes behind each key, machine ranges excepted. The rule it keeps:
-every checksum covers the key, so a record that stands in a wrong place is as bad as a flipped bit.
+Every checksum also covers the key, so a misplaced record is detected just like a flipped bit. The contents of the
+state machine ranges are not defined here.
 
-    4 bytes group id, 1 letter, then
-    A  applied: [index]                     B  base: [index, term], the entry before the log
-    C  configuration of `applied`           H  hard state: [term, vote, commit]
-    K  acknowledged: [[node, index, term], ...], of the other members
-    L  + 8 bytes index: one entry           R  [0 or 1]: which range is the machine's
-    M  + key: range 0                       N  + key: range 1
-    T  tail: [index, term] of the last entry, apart from it
-    group id 2**32 - 1 is the node's own: I identity, X that it has left its cluster: [],
-    S the last of its incarnations that stopped on purpose: [incarnation],
-    V + 4 bytes group id: [term, vote] of a group that the node has left, and may come back to
+A group's key is its id (4 bytes) followed by a letter:
 
-A record is crc32 (4 bytes) + msgpack list; an entry is crc32 + term (8) + kind (1) + data.
+    A             applied index: [index]
+    B             base: [index, term] of the entry before the log
+    C             configuration as of the applied index
+    H             hard state: [term, vote, commit]
+    K             acknowledged by the other members: [[node, index, term], ...]
+    L + index     one log entry (the index takes 8 bytes)
+    M + key       state machine range 0
+    N + key       state machine range 1
+    R             the active state machine range: [0 or 1]
+    T             tail: [index, term] of the last entry, stored outside the log
+
+Group id 2**32 - 1 holds the node's own records:
+
+    I             identity
+    S             the last incarnation that stopped cleanly: [incarnation]
+    V + group id  [term, vote] in a group that the node has left and may rejoin
+    X             present once the node has left its cluster: []
+
+A record is crc32 (4 bytes) + a msgpack list. An entry is crc32 + term (8) + kind (1) + data.
 """
 
 from __future__ import annotations
@@ -64,35 +73,35 @@ _KINDS: Final = (EntryKind.NORMAL, EntryKind.CONF)
 
 # ------------------------------------------------------------------ keys
 def group_prefix(group: GroupId) -> bytes:
-    """Return what every key of ``group`` begins with."""
+    """Return the prefix of all keys of ``group``."""
     assert 0 <= group <= GROUP_MAX, group
     return group.to_bytes(4, "big")
 
 
 def group_end(group: GroupId) -> bytes:
-    """Return the first key behind all keys of ``group``."""
+    """Return the first key after all keys of ``group``."""
     return (group + 1).to_bytes(4, "big")
 
 
 def vote_key(group: GroupId) -> bytes:
-    """Return where the vote in ``group`` is kept once the rest of it is removed."""
+    """Return the key that keeps this node's vote in ``group`` after the rest of the group is deleted."""
     return VOTES + group.to_bytes(4, "big")
 
 
 def letter_end(prefix: bytes) -> bytes:
-    """Return the first key behind all keys that begin with ``prefix``, which ends in a letter."""
+    """Return the first key after all keys that start with ``prefix``, which must end in a letter."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 # ------------------------------------------------------------------ records
 def seal(key: bytes, record: Sequence[Any]) -> bytes:
-    """Return the bytes of a small record for ``key``."""
+    """Encode a small record, with a checksum that also covers ``key``."""
     body = pack_record(record)
     return crc32(body, crc32(key)).to_bytes(4, "big") + body
 
 
 def unseal(key: bytes, data: bytes, path: str | None) -> list[Any]:
-    """Return the record stored at ``key``; `CorruptionError` if it is not what was sealed."""
+    """Decode the record stored at ``key``. Raises `CorruptionError` if it is damaged."""
     body = data[4:]
     if crc32(body, crc32(key)).to_bytes(4, "big") != data[:4]:
         damaged(key, path)
@@ -103,14 +112,14 @@ def unseal(key: bytes, data: bytes, path: str | None) -> list[Any]:
 
 
 def seal_entry(key: bytes, entry: Entry) -> bytes:
-    """Return the bytes of ``entry`` for its ``key``."""
+    """Encode ``entry``, with a checksum that also covers ``key``."""
     fields = _ENTRY_FIELDS.pack(entry[0], entry[2])
     data = entry[3]
     return crc32(data, crc32(fields, crc32(key))).to_bytes(4, "big") + fields + data
 
 
 def unseal_entry(key: bytes, data: bytes, path: str | None) -> Entry:
-    """Return the entry stored at ``key``; `CorruptionError` naming its group and index."""
+    """Decode the entry stored at ``key``. Raises `CorruptionError`, naming its group and index, if damaged."""
     if len(data) < _ENTRY.size:
         damaged(key, path)
     checksum, term, kind = _ENTRY.unpack_from(data)
@@ -121,7 +130,7 @@ def unseal_entry(key: bytes, data: bytes, path: str | None) -> Entry:
     )
 
 
-# ------------------------------------------------------------------ what to say when they are bad
+# ------------------------------------------------------------------ corruption errors
 def damaged(key: bytes, path: str | None) -> NoReturn:
     """Raise the `CorruptionError` for the record at ``key``."""
     raise corruption(path, f"{describe(key)} is not what was written")
@@ -138,7 +147,7 @@ def corruption(path: str | None, what: str) -> CorruptionError:
 
 
 def describe(key: bytes) -> str:
-    """Return in words what ``key`` holds."""
+    """Describe the record at ``key`` for an error message."""
     if key[:5] == VOTES:
         return f"the vote in group {int.from_bytes(key[5:], 'big')}, which this node has left"
     if key[:4] == NODE:

@@ -1,11 +1,10 @@
-"""RocksDB as the disk: one database a node, the only door to rocksdict.
+"""The RocksDB implementation of `Disk`, with one database per node. No other module imports rocksdict.
 
-Owns the options of the engine and the translation of its errors. Never knows a key. The rule it
-keeps: what the engine cannot vouch for is a `CorruptionError`, what it cannot write a
-`StorageFailed`, and an iterator that stops early never looks like the end of the data.
+This module sets the engine's options and translates its errors: unreliable data raises `CorruptionError`, and a
+failed write raises `StorageFailed`. An iterator that stops early is never mistaken for the end of the data.
 
-Which recovery mode tolerates a torn tail but refuses damage before it was tried by flipping single
-bits in, and cutting, a write-ahead log of 20 synced records (RocksDB as of rocksdict 0.3.29):
+Recovery should tolerate a torn tail but refuse earlier damage. Each recovery mode was tested by flipping single
+bits in, and truncating, a write-ahead log of 20 synced records (RocksDB as of rocksdict 0.3.29):
 
 | mode                 | damaged in the middle              | tail cut short | tail of wrong bytes |
 | absolute consistency | refused                            | refused        | refused             |
@@ -14,11 +13,11 @@ bits in, and cutting, a write-ahead log of 20 synced records (RocksDB as of rock
 | point in time        | cut there, unnoticed               | accepted       | accepted            |
 | skip any             | cut there, unnoticed               | accepted       | accepted            |
 
-So no mode does it alone: the engine sees one file, in which a length may lie and a torn sector may
-hold anything. We take point in time, which accepts every torn tail, and tell a torn tail from a
-damaged log by the number of the last synced write, kept beside the database (`folder`): a
-database that comes back with fewer writes has lost acknowledged ones and is refused. What no mode
-survives, or would jump over, is cut off beforehand (`wal`).
+No mode is enough on its own: the engine sees a single file, in which a length may be corrupt and a torn sector
+may hold anything. We use point in time, which accepts every torn tail. To distinguish a torn tail from a damaged
+log, `folder` stores the number of the last synced write outside the database. A database that reopens with fewer
+writes has lost acknowledged data and is refused. Before the database is opened, `wal` truncates any damage that
+every mode would crash on or skip.
 """
 
 from __future__ import annotations
@@ -66,25 +65,25 @@ OPEN_FILES_MAX: Final = 128
 
 
 _used_by: Final[set[int]] = set()
-"""The process that has opened a database; in a forked process, its parent."""
+"""The pid of the process that has opened a database. After a fork, this is the parent's pid."""
 
 
 def can_open() -> bool:
     """Return whether this process can open a database.
 
-    RocksDB has threads for the whole process from the first database on, and a forked process has no threads
-    of its parent: it would wait for them for ever.
+    RocksDB starts process-wide threads when the first database is opened. A forked process does not inherit those
+    threads, and would wait for them forever.
     """
     return _used_by <= {os.getpid()}
 
 
 def _end_at_once() -> None:
-    """Let a forked process leave out the end of RocksDB, which waits for the threads of the parent and crashes."""
+    """Make a forked process skip RocksDB's exit handlers, which wait for the parent's threads and crash."""
     if _used_by:
-        import ctypes  # Late, because only these processes need it.
+        import ctypes  # Imported late, because only forked processes need it.
 
         system = ctypes.CDLL(None)
-        with suppress(AttributeError):  # Only glibc has it.
+        with suppress(AttributeError):  # on_exit exists only in glibc.
             system["on_exit"](system["_exit"], None)
 
 
@@ -92,13 +91,13 @@ after_fork(_end_at_once)
 
 
 class RocksDisk:
-    """A RocksDB database in the folder ``path``, claimed for this process."""
+    """A RocksDB database in the folder ``path``, which this process locks."""
 
     def __init__(self, path: str, claim: Claim | None = None) -> None:
-        """Open or make it; ``claim`` is that to its folder, if there is one already.
+        """Open or create the database. ``claim`` is the folder's lock, if the caller already holds it.
 
-        Raises `UsageError` if the folder cannot be used or is in use, `CorruptionError` if data
-        is damaged or missing, `StorageFailed` if the disk refuses.
+        Raises `UsageError` if the folder is unusable or in use, `CorruptionError` if data is damaged or missing,
+        and `StorageFailed` on a disk error.
         """
         self.path: str | None = path
         if not can_open():
@@ -135,13 +134,13 @@ class RocksDisk:
         return WriteBatch(raw_mode=True)
 
     def write(self, batch: Batch, *, sync: bool) -> None:
-        """Write ``batch``; with ``sync`` it and all before it are on the disk on return."""
+        """Write ``batch``. With ``sync``, it and all earlier batches are durable on return."""
         assert isinstance(batch, WriteBatch)
         size = batch.size_in_bytes()
         try:
             self._db.write(batch, self._plain)
             if sync:
-                # A synced write would hold the GIL while it waits for the disk; this releases it.
+                # A synced write would hold the GIL while it waits for the disk; flush_wal releases it.
                 self._db.flush_wal(sync=True)
         except Exception as error:
             raise StorageFailed(f"cannot write to {self.path}: {error}") from error
@@ -150,7 +149,7 @@ class RocksDisk:
         self._room.wrote(size)
 
     def sync(self) -> None:
-        """Return after everything written is on the disk."""
+        """Make all earlier writes durable."""
         try:
             self._db.flush_wal(sync=True)
         except Exception as error:
@@ -158,14 +157,14 @@ class RocksDisk:
         self._folder.mark(self._db.latest_sequence_number())
 
     def view(self) -> RocksView:
-        """Return the present state; while it lives, what is overwritten keeps its disk space."""
+        """Return a view of the current state. While it is open, overwritten data keeps using disk space."""
         view = RocksView(self._folder.path, self._db)
         self._views.add(view)
         return view
 
     def close(self) -> None:
-        """Let go of database and folder; views end with it."""
-        # Whoever still holds a view would keep the database open and locked.
+        """Close all views, the database and the folder."""
+        # An open view would keep the database open and locked.
         for view in list(self._views):
             view.close()
         try:
@@ -177,9 +176,9 @@ class RocksDisk:
 
 
 class RocksView:
-    """The state of one moment: what one iterator sees, whatever is written later.
+    """A point-in-time view, implemented with a single iterator, which later writes do not affect.
 
-    The snapshots of rocksdict 0.3.29 do not do it: an iterator over one shows the present state.
+    The snapshots of rocksdict 0.3.29 cannot be used for this: their iterators show the current state.
     """
 
     def __init__(self, path: str, database: Rdict) -> None:
@@ -211,8 +210,8 @@ class RocksView:
                     pairs.prev()
                 else:
                     pairs.next()
-                del pairs  # Else a scan that waits would keep the database open.
-            # An iterator ends in the same way at the last key and at a block it cannot read.
+                del pairs  # Otherwise a suspended scan would keep the database open.
+            # An iterator stops in the same way at the last key and at an unreadable block.
             self._open().status()
         except RaftoralError:
             raise
@@ -220,7 +219,7 @@ class RocksView:
             raise _translated(self._path, error) from error
 
     def close(self) -> None:
-        """Let go of the moment; a scan under way fails."""
+        """Release the iterator. A scan in progress will fail."""
         self._pairs = None
 
     def _seek(self, key: bytes, *, reverse: bool) -> None:
@@ -237,7 +236,7 @@ class RocksView:
 
 
 class RocksNodeStore(NodeStore):
-    """A store in a folder, which is made if only its last part is missing."""
+    """A store in a folder. The folder is created if its parent exists."""
 
     def __init__(
         self,
@@ -246,7 +245,7 @@ class RocksNodeStore(NodeStore):
         *,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        """Open or make it; see `RocksDisk` and `NodeStore` for the errors."""
+        """Open or create the store. See `RocksDisk` and `NodeStore` for the errors."""
         if os.path.exists(Path(path, MIGRATING, "db")):  # noqa: PTH110  # It never raises.
             if claim is not None:
                 claim.close()
@@ -277,7 +276,7 @@ def _scan(
             while (key := pairs.key()) is not None:
                 yield key, pairs.value()
                 pairs.next()
-        # An iterator ends in the same way at the last key and at a block it cannot read.
+        # An iterator stops in the same way at the last key and at an unreadable block.
         pairs.status()
     except RaftoralError:
         raise
@@ -289,7 +288,7 @@ def _open(folder: Folder) -> Rdict:
     try:
         cut(Path(folder.database))
         options = _options(create=folder.synced == 0)
-        # Without the column family, rocksdict takes its options from the last start's file, which has no filter.
+        # Without the column family, rocksdict loads the previous options file, which has no bloom filter.
         database = Rdict(folder.database, options, column_families={"default": options})
     except Exception as error:
         raise _translated(folder.path, error) from error
@@ -305,7 +304,7 @@ def _open(folder: Folder) -> Rdict:
 
 
 def _options(*, create: bool) -> Options:
-    """Return options for a small database beside an application: little memory, few files."""
+    """Return options for a small database embedded in an application: little memory, few files."""
     options = Options(raw_mode=True)
     options.create_if_missing(create)
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
@@ -326,7 +325,7 @@ def _options(*, create: bool) -> Options:
     table = BlockBasedOptions()
     table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
     table.set_bloom_filter(10, block_based=False)
-    # Else a node keeps three bytes in memory for each key on the disk.
+    # Otherwise a node keeps three bytes in memory for each key on disk.
     table.set_cache_index_and_filter_blocks(True)
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
@@ -335,7 +334,7 @@ def _options(*, create: bool) -> Options:
 
 
 def _translated(path: str, error: Exception) -> CorruptionError | StorageFailed:
-    """Return our error for one of RocksDB, which are told apart by the status they begin with."""
+    """Translate a RocksDB error, based on the status in its message."""
     text = str(error)
     missing = "No such file" in text or "does not exist" in text
     if missing or text.startswith("Corruption"):

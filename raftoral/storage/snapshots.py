@@ -1,11 +1,11 @@
-"""A group's machine range as a stream of chunks, out of one store and into another.
+"""Export and import a group's state machine as a stream of chunks.
 
-Owns the stream and the way in. The rules it keeps: an export is one consistent view, whatever is
-written meanwhile; an import writes beside the group, chunk by chunk as they come, and the group
-changes only after the whole stream parsed and matched its digest, in one batch.
+An export is a consistent view, regardless of later writes. An import writes each chunk to the group's spare range
+as it arrives. The group itself changes in a single batch, and only after the whole stream has been parsed and has
+matched its digest.
 
-The stream is one format byte, then per pair key length (4), value length (4), key, value, in key
-order. It is cut into chunks without regard to pairs, so equal machines give equal chunks.
+The stream is one format byte followed by the pairs in key order, each as key length (4 bytes), value length (4
+bytes), key and value. Chunk boundaries ignore pair boundaries, so equal states produce equal chunks.
 
 Source: Raft paper, section 7.
 """
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES_MAX: Final = 256 * 1024
 PAIR_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The largest pair that is taken; it bounds what an import holds in memory."""
+"""The largest key-value pair that an import accepts. This bounds its memory use."""
 
 _FORMAT: Final = 1
 _LENGTHS: Final = Struct(">II")
 
 
 class Writer(Protocol):
-    """How a batch reaches the disk: `NodeStore.write`."""
+    """The signature of `NodeStore.write`."""
 
     def __call__(self, batch: Batch, *, sync: bool) -> None:
         """Write ``batch``."""
@@ -42,7 +42,7 @@ class Writer(Protocol):
 
 
 class SnapshotExport:
-    """The machine of a group at ``meta``, as chunks; close it when done, it holds disk space."""
+    """A group's state machine as of ``meta``, in chunks. Close it when done, because it pins disk space."""
 
     def __init__(self, view: View, machine: bytes, meta: SnapshotMeta) -> None:
         self.meta = meta
@@ -51,7 +51,7 @@ class SnapshotExport:
         self._hash = sha256()
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield chunks of 1 to 256 KiB. A second iteration begins anew."""
+        """Yield non-empty chunks of up to 256 KiB. Iterating again restarts from the beginning."""
         assert self._view is not None, "the export is closed"
         self._hash = sha256()
         for chunk in chunked(self._view.scan(self._machine, letter_end(self._machine)), 5):
@@ -60,18 +60,18 @@ class SnapshotExport:
 
     @property
     def digest(self) -> bytes:
-        """The sha256 over the chunks yielded so far; that of the snapshot after the last one."""
+        """The SHA-256 of the chunks yielded so far. After the last chunk, it is the snapshot's digest."""
         return self._hash.digest()
 
     def close(self) -> None:
-        """Let go of the view; twice does no harm."""
+        """Release the view. Safe to call more than once."""
         if self._view is not None:
             self._view.close()
             self._view = None
 
 
 class SnapshotImport:
-    """Chunks on their way in; nothing of the group changes before `finish` returns True."""
+    """An incoming snapshot. The group is unchanged until `finish` returns True."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class SnapshotImport:
         spare: bytes,
         install: Callable[[SnapshotMeta], bool],
     ) -> None:
-        """The pairs go to ``spare``; ``install`` makes that the group's, if it needs it."""
+        """Pairs are written under the prefix ``spare``. ``install`` activates that range if it is needed."""
         self.meta = meta
         self._disk = disk
         self._write = write
@@ -95,14 +95,14 @@ class SnapshotImport:
 
     @property
     def chunks(self) -> int:
-        """How many chunks were added, which is the number of the next one."""
+        """The number of chunks added so far, which is also the number of the next chunk."""
         return self._count
 
     def add(self, chunk: bytes) -> None:
-        """Store the pairs that the next chunk completes.
+        """Add the next chunk, storing the pairs that it completes.
 
-        Raises `LimitExceeded` above 256 KiB, `PeerError` for what is no part of such a stream,
-        `UsageError` after the end, `StorageFailed`.
+        Raises `LimitExceeded` above 256 KiB, `PeerError` if the stream is malformed, `UsageError` if the import
+        has ended, and `StorageFailed` on a disk error.
         """
         self._check_open()
         if len(chunk) > CHUNK_BYTES_MAX:
@@ -118,12 +118,13 @@ class SnapshotImport:
         self._count += 1
 
     def finish(self, digest: bytes) -> bool:
-        """Replace machine, log and configuration of the group by the snapshot, synced.
+        """Replace the group's state machine, log and configuration with the snapshot, and sync.
 
-        It takes one small write, whatever the size of the machine. ``digest`` is the sender's
-        sha256 over all chunks. False, with nothing changed, if the group does not need the
-        snapshot: its log holds the entry ``meta`` names, or has applied more. Raises `PeerError`,
-        with nothing changed, if the stream is not what was sent.
+        This takes one small write, whatever the size of the state. ``digest`` is the sender's SHA-256 of all chunks.
+
+        Returns False if the group does not need the snapshot, because its log contains the entry that ``meta``
+        names or it has applied that far. Raises `PeerError` if the stream is incomplete or does not match the
+        digest. In both cases the group is unchanged.
         """
         self._check_open()
         try:
@@ -138,7 +139,7 @@ class SnapshotImport:
         return False
 
     def abort(self) -> None:
-        """Drop what came so far; after the end this does nothing."""
+        """Discard the imported data. Does nothing if the import has ended."""
         if self._open:
             self._open = False
             self._clear()
@@ -159,7 +160,7 @@ class SnapshotImport:
 
 
 def chunked(pairs: Iterable[tuple[bytes, bytes]], skip: int) -> Iterator[bytes]:
-    """Yield the stream of ``pairs`` in chunks, the first ``skip`` bytes of each key left out."""
+    """Encode ``pairs`` as a stream of chunks, omitting the first ``skip`` bytes of each key."""
     buffer = bytearray([_FORMAT])
     for key, value in pairs:
         buffer += _LENGTHS.pack(len(key) - skip, len(value))
@@ -173,7 +174,7 @@ def chunked(pairs: Iterable[tuple[bytes, bytes]], skip: int) -> Iterator[bytes]:
 
 
 class Pairs:
-    """Cuts a stream of chunks into pairs; keeps at most one unfinished pair."""
+    """An incremental parser from chunks to key-value pairs. It buffers at most one incomplete pair."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -181,7 +182,7 @@ class Pairs:
         self._previous: bytes | None = None
 
     def take(self, chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs that ``chunk`` completes; `PeerError` if this is no such stream."""
+        """Yield the pairs that ``chunk`` completes. Raises `PeerError` if the stream is malformed."""
         buffer = self._buffer
         buffer += chunk
         at = 0

@@ -1,21 +1,20 @@
-"""RocksDB's write-ahead logs: given room while RocksDB writes, looked at before it opens them.
+"""Preallocate RocksDB's write-ahead logs, and truncate damaged ones before RocksDB opens them.
 
-Owns the room behind the end of a log, and where a log must be cut. Never looks into a payload.
+Preallocation: a sync that extends a file also waits for the file system's journal. With three processes on one
+disk (ext4), a synced write took 237 us to a growing log, 185 us to a preallocated one, and 167 us to one that was
+also zero-filled, which writes everything twice. So the current log is extended once, to roughly its final size.
+RocksDB tracks the end of the log itself and is unaffected.
 
-Room: a sync that makes a file longer also waits for the file system's journal. With three processes
-on one disk (ext4) a synced write took 237 us into a log that grows, 185 us into one that was made
-longer beforehand and 167 us where it was also filled with zeros, which writes everything twice. So
-the log that is written now is made longer once, to about what it will hold. RocksDB has its own idea
-of where the log ends and does not notice.
+Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles two kinds of damage.
 
-Two things in a log must not reach RocksDB 9.8 (rocksdict 0.3.29). It never returns from opening one
-in which a record, other than the first, claims one of the types of recycled logs and another log's
-number: one flipped bit makes such a type out of the usual one, and so does one torn tail in fifty.
-We recycle no logs, so the record is damaged whatever else it says. And it takes a header of zeros
-for unused room and goes on with the next block: if a crash kept a later block of the room and not
-an earlier one, it would go on behind what is missing. Each log is cut before the first of either,
-which is where recovery to a point in time has to stop. Whether anything synced was lost is judged
-afterwards, by `folder`.
+- It hangs while opening a log in which a record other than the first has a recycled-log type and another log's
+  number. One flipped bit turns the usual type into such a type, and so does one torn tail in fifty. We never
+  recycle logs, so such a record is always damaged.
+- It treats an all-zero header as unused space and skips to the next block. If a crash preserved a later
+  preallocated block but not an earlier one, recovery would continue past the gap.
+
+Each log is truncated before the first such record, which is where point-in-time recovery must stop. Only record
+headers are examined. The sync mark in `folder` then reveals whether any synced write was lost.
 
 Source: RocksDB's wiki, "Write Ahead Log File Format".
 """
@@ -30,9 +29,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ROOM_BYTES: Final = 5 * 1024 * 1024
-"""The length of a log with its room: a little more than fits into the memory that it protects."""
+"""The preallocated size of a log: a little more than the memtable that it protects."""
 LOOK_EVERY_BYTES: Final = 64 * 1024
-"""How much is written before it is looked whether RocksDB has begun another log."""
+"""Bytes written between checks for whether RocksDB has started a new log."""
 
 _BLOCK: Final = 32 * 1024
 _HEADER: Final = 7
@@ -42,7 +41,7 @@ _RECYCLED: Final = frozenset({5, 6, 7, 8, 11})
 
 
 class Preallocator:
-    """Makes the log that RocksDB writes now longer than what it holds."""
+    """Preallocates the write-ahead log that RocksDB is currently writing."""
 
     def __init__(self, database: Path) -> None:
         self._database = database
@@ -50,15 +49,15 @@ class Preallocator:
         self._unlooked = 0
 
     def wrote(self, size: int) -> None:
-        """Note that ``size`` bytes were written, in the thread that writes."""
+        """Record that ``size`` bytes were written. Call this in the writing thread."""
         self._unlooked += size
         if self._unlooked >= LOOK_EVERY_BYTES:
             self._unlooked = 0
             self._make()
 
     def _make(self) -> None:
-        # Without room it is only slower. A full disk is told by the write that hits it, and where the
-        # process has too many open files, even looking fails.
+        # Ignore errors: preallocation only saves time. A full disk is reported by the write that hits it, and
+        # with too many open files even listing the folder fails.
         with suppress(OSError):
             newest = max(self._database.glob("*.log"), key=_number, default=None)
             if newest is None or newest == self._newest or not hasattr(os, "posix_fallocate"):
@@ -73,7 +72,7 @@ def _number(log: Path) -> int:
 
 
 def cut(database: Path) -> None:
-    """Cut each log in the folder ``database`` where its recovery has to stop."""
+    """Truncate each log in the folder ``database`` at the point where recovery must stop."""
     for log in sorted(database.glob("*.log")):
         data = log.read_bytes()
         end = end_of(data)
@@ -82,15 +81,15 @@ def cut(database: Path) -> None:
 
 
 def end_of(data: bytes) -> int:
-    """Return where the first record of a recycled type, or the room, begins; else the length.
+    """Return the offset of the first recycled-type or all-zero header, or else the length of ``data``.
 
-    Behind a damaged length this reads headers where there are none; recovery has stopped before.
+    After a corrupt length this misreads payload as headers. That is harmless, because recovery stops before there.
     """
     at = 0
     while at + _HEADER <= len(data):
         left = _BLOCK - at % _BLOCK
         if left < _HEADER:
-            at += left  # too little for a header
+            at += left  # the rest of the block is too short for a header
             continue
         if data[at + 6] in _RECYCLED or not any(data[at : at + _HEADER]):
             return at

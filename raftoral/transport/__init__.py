@@ -1,1 +1,1 @@
-"""The wire between nodes: frames, connections, calls. Knows no Raft and no group."""
+"""Communication between nodes: frames, connections and RPC. Independent of Raft's logic and of groups."""

@@ -1,4 +1,4 @@
-"""How an address is written, and whether only this machine reaches it."""
+"""Parse, resolve and classify network addresses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftoral.errors import UsageError
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return host and port of ``host:port`` (``[::1]:7400`` for IPv6); else `UsageError`."""
+    """Split ``host:port`` (``[::1]:7400`` for IPv6) into host and port. Raises `UsageError` if malformed."""
     host, colon, port = address.rpartition(":")
     is_port = port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65_536
     if colon and host and is_port:
@@ -19,10 +19,10 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 async def all_at(address: str) -> list[str]:
-    """Return ``address``, or one for each machine, ``name/ip:port``, if its name stands for several.
+    """Resolve ``address``. Return one ``name/ip:port`` per machine if there are several, else ``[address]``.
 
-    With TLS, each of them has to show a certificate for the name. A name that cannot be looked up is
-    returned as it is: dialling says why.
+    With TLS, each machine must present a certificate for the name. A name that cannot be resolved is returned
+    unchanged, so that dialling it reports the error.
     """
     host, port = split_address(address)
     if ip_of(host) is not None:
@@ -31,7 +31,7 @@ async def all_at(address: str) -> list[str]:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError:
         return [address]
-    # Of one family, so that a machine with addresses of both counts once.
+    # Use a single address family, so that a dual-stack machine counts once.
     family = min(each[0] for each in found)
     hosts = sorted({str(each[4][0]) for each in found if each[0] == family})
     if len(hosts) == 1:
@@ -40,7 +40,7 @@ async def all_at(address: str) -> list[str]:
 
 
 def ip_of(host: str) -> IPv4Address | IPv6Address | None:
-    """Return the IP address that ``host`` is, with or without brackets; None if it is a name."""
+    """Parse ``host`` as an IP address, with or without brackets. Return None if it is a name."""
     try:
         return ip_address(host.removeprefix("[").removesuffix("]"))
     except ValueError:

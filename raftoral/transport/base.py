@@ -1,10 +1,12 @@
-"""What a transport promises.
+"""The `Transport` interface between `groups` and the network, and a node's handshake identity.
 
-Owns the interface between `groups` and the wire, and what a node says of itself in a handshake.
-The rules: `send` never blocks and never raises for a peer's sake; frames to one peer arrive in
-order or not at all; a lost connection is reported by `on_peer_down` before `on_peer_up` reports the
-next one. SNAPSHOT frames to a peer have an order of their own, and a connection of their own where
-there are any, so that nothing waits behind them. All of it runs in the node's event loop.
+Every transport runs in the node's event loop and guarantees the following:
+
+- `send` never blocks, and never raises because of a peer.
+- Frames to one peer arrive in order or not at all.
+- `on_peer_down` reports a lost connection before `on_peer_up` reports the next one.
+- SNAPSHOT frames are ordered separately and, on a real network, use a separate connection, so they delay no other
+  frames.
 """
 
 from __future__ import annotations
@@ -21,21 +23,21 @@ if TYPE_CHECKING:
     from raftoral.transport.frame import Frame
 
 Handler: TypeAlias = Callable[[NodeId, Value], Awaitable[Value]]
-"""Answers one call; the sender is 0 for a stranger that has no id yet."""
+"""Handles one call. The sender is 0 for an unidentified peer, which has no node id on this connection."""
 
 NAME_LENGTH_MAX: Final = 200
-"""Most characters in the name of a node or a cluster; a handshake with longer ones is refused."""
+"""Maximum length of a node or cluster name. A handshake with a longer name is refused."""
 
 REMOVED: Final = "it was removed from the cluster"
-"""Why peers reject a node that left; it stops when a peer sends it this."""
+"""The reason with which peers reject a removed node. A node that receives it stops."""
 
 CERTIFIED: Final[ContextVar[str]] = ContextVar("CERTIFIED", default="")
-"""Inside a handler: the node that the caller's certificate names; empty without TLS."""
+"""Inside a handler, the node name in the caller's certificate. Empty without TLS."""
 
 
 @dataclass(frozen=True, slots=True)
 class Local:
-    """What this node says of itself; a joiner has node 0 and, if it must ask, cluster ``""``."""
+    """A node's identity in a handshake. A joining node has id 0, and cluster ``""`` until it learns the cluster."""
 
     cluster: str
     node: NodeId
@@ -43,88 +45,90 @@ class Local:
 
 
 class Transport(Protocol):
-    """Frames and calls between nodes; see the module for what holds of all of them."""
+    """Carries frames and calls between nodes. See the module docstring for its guarantees."""
 
     on_frame: Callable[[NodeId, Frame], None]
     on_read: Callable[[], None]
-    """Follows the frames of each read."""
+    """Called after the frames of each socket read have been delivered."""
     on_peer_up: Callable[[NodeId, Millis], None]
-    """A peer is connected; with its wall clock as of the handshake."""
+    """Called when a peer connects, with its wall-clock time from the handshake."""
     on_peer_down: Callable[[NodeId], None]
 
     @property
     def local(self) -> Local:
-        """What this node says of itself."""
+        """This node's identity."""
         ...
 
     @property
     def address(self) -> str:
-        """Where others reach this node, ``host:port``."""
+        """The ``host:port`` at which others reach this node."""
         ...
 
     async def start(self) -> None:
-        """Begin to listen; `UsageError` if the address cannot be used."""
+        """Start listening. Raises `UsageError` if the address cannot be used."""
         ...
 
     async def close(self) -> None:
-        """Close everything; calls that wait end with an error."""
+        """Close the listener and all connections. Pending calls fail."""
         ...
 
     def become(self, local: Local) -> None:
-        """Take the id and the cluster that a joiner was given; connections begin again."""
+        """Adopt the id and cluster assigned to a joining node, and reconnect."""
         ...
 
     def send(self, to: NodeId, frame: Frame) -> bool:
-        """Queue a frame; False if it was dropped: not connected, or the queue is full."""
+        """Queue a frame. Return False if it was dropped because the peer is disconnected or the queue is full."""
         ...
 
     def set_bulk(self, peers: Collection[NodeId]) -> None:
-        """Set the peers that get SNAPSHOT frames for now; no connection is kept for other peers."""
+        """Keep a bulk connection, for SNAPSHOT frames, to exactly these peers."""
         ...
 
     def bulk(self, node: NodeId) -> object | None:
-        """Return the connection for SNAPSHOT frames to ``node``; None if there is none, or not yet.
+        """Return the bulk connection to ``node``, or None if there is none yet.
 
-        Another one than before means that what was on its way may be lost.
+        If the result differs from the previous one, frames in flight may have been lost.
         """
         ...
 
     def flush(self) -> None:
-        """Write what is queued, one write a peer."""
+        """Write the queued frames, with one write per peer."""
         ...
 
     def has_more(self) -> bool:
-        """Whether more waits to be read, from any peer, so that `on_read` follows again at once."""
+        """Whether more input is waiting from any peer, so that `on_read` is about to be called again."""
         ...
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Set the other nodes of the cluster and their addresses; close all other connections."""
+        """Set the other nodes of the cluster and their addresses. Disconnect peers that are no longer listed."""
         ...
 
     def connected(self) -> list[NodeId]:
-        """Return the peers that can be sent to, ascending."""
+        """Return the ids of the connected peers, in ascending order."""
         ...
 
     def is_refused(self, node: NodeId) -> bool:
-        """Return whether the peer's port has refused a connection since the last one: its process has ended.
+        """Return whether the peer's port has refused a connection since it was last connected.
 
-        A closed connection proves nothing, since nodes hang up on peers that are only busy.
+        A refusal shows that the peer's process has ended. A closed connection proves nothing, because nodes also
+        disconnect peers that are merely busy.
         """
         ...
 
     def hang_up(self, node: NodeId) -> None:
-        """Close the connection to a peer that fell silent; it is dialled again."""
+        """Close the connection to a silent peer. It will be redialled."""
         ...
 
     async def call(self, target: NodeId | str, method: str, body: Value, timeout: float) -> Value:
-        """Ask a node (by id, or ``host:port`` for one without a known id) and return its answer.
+        """Call ``method`` on a node and return the response. ``target`` is a node id or ``host:port``.
 
-        A node may ask itself by its id: the handler is called, with no wire between.
-        ``timeout`` is in seconds. Raises the handler's own error; `Unavailable` if the request
-        did not leave this node; `ProposalUnknown` if it left and no answer came.
+        A node may call itself by id, which invokes the handler directly. ``timeout`` is in seconds.
+
+        Raises the handler's own error, `Unavailable` if the request was not sent, or `ProposalUnknown` if it was
+        sent and no response arrived.
         """
         ...
 
     def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
-        """Answer calls of ``method``; strangers reach only what is open to them."""
+        """Register the handler for ``method``. Unidentified peers may call it only with ``open_to_strangers``."""
         ...

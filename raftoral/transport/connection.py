@@ -1,8 +1,8 @@
-"""One socket between two nodes, from handshake to close.
+"""One connection between two nodes, from handshake to close.
 
-Owns the bytes of one connection: what waits to be written, which is bounded, and what was read and is
-no whole frame yet. Its owner decides which peers may connect, and handles the frames. Nothing but a
-handshake is read before the other end is known to be of this cluster.
+A connection holds a bounded write queue and any incomplete incoming frame. Its owner, the transport, decides
+which peers may connect and handles their frames. Only handshake frames are accepted until the other end is known
+to belong to this cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftoral.transport.tcp import TcpTransport
 
 QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What may wait for one peer; more is dropped or refused."""
+"""Maximum bytes queued for one peer. Further frames are dropped or refused."""
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 UNKNOWN_TIMEOUT_S: Final = 1.0
@@ -46,7 +46,7 @@ class _State(Enum):
 
 
 class Connection(asyncio.Protocol):
-    """One socket, from handshake to close."""
+    """The asyncio protocol for one socket between two nodes."""
 
     def __init__(
         self,
@@ -57,10 +57,10 @@ class Connection(asyncio.Protocol):
         channel: Channel | None = None,
         is_bulk: bool = False,
     ) -> None:
-        """``dialled_as`` is None at the listening end; ``expected`` is the node that must answer.
+        """``dialled_as`` is our identity if we dial, or None if we accept. ``expected`` is the node to reach.
 
-        ``channel`` seals what travels; without one it travels in the clear. ``is_bulk`` dials for
-        SNAPSHOT frames alone; the listening end learns it from the greeting.
+        ``channel`` encrypts the traffic; without one it is plaintext. ``is_bulk`` dials a connection for SNAPSHOT
+        frames only. The listening end learns this from the handshake.
         """
         self.is_bulk = is_bulk
         self.peer = NOBODY
@@ -90,12 +90,12 @@ class Connection(asyncio.Protocol):
 
     @property
     def certified(self) -> str:
-        """Which node the certificate at the other end names; empty without TLS."""
+        """The node name in the other end's certificate. Empty without TLS."""
         return self._channel.peer if self._channel is not None else ""
 
-    # -------------------------------------------------------------- asyncio's side
+    # -------------------------------------------------------------- asyncio callbacks
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the handshake: the dialling end speaks first."""
+        """Start the handshake, in which the dialling end sends first."""
         self._socket = cast("asyncio.Transport", transport)
         if self._state is _State.CLOSED:
             self._socket.abort()
@@ -118,7 +118,7 @@ class Connection(asyncio.Protocol):
             self._say_hello()
 
     def data_received(self, data: bytes) -> None:
-        """Hand on every whole frame; close on the first bad one."""
+        """Dispatch every complete frame. Close the connection at the first invalid one."""
         decoder = self._decoder
         if self._channel is not None and self._channel.is_unused(data):
             self._channel = None
@@ -136,7 +136,7 @@ class Connection(asyncio.Protocol):
                 else:
                     break
         except NotTls as error:
-            # In the clear, because one of the two speaks nothing else.
+            # Send this in plaintext, because one of the two ends does not use TLS.
             assert self._socket is not None
             self._socket.write(encode(frame_of(Kind.REFUSED, str(error))))
             self._failed(error)
@@ -145,30 +145,30 @@ class Connection(asyncio.Protocol):
         self._owner.on_read()
 
     def pause_writing(self) -> None:
-        """The socket is full; frames wait here, bounded."""
+        """Keep frames in the bounded queue while the socket's buffer is full."""
         self._paused = True
 
     def resume_writing(self) -> None:
-        """The socket takes bytes again."""
+        """Write the frames that were queued while the socket's buffer was full."""
         self._paused = False
         self.write_queue()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The socket is gone."""
+        """Close the connection after the socket is lost."""
         why = str(exc) if exc else "the other end closed it"
         if self._channel is not None and not self._channel.secured:
             why += " in the middle of the TLS handshake; the log there may say why"
         self.close(why)
-        # Its end was readable, and the owner may wait for that to be read.
+        # EOF made the socket readable, and the owner may have deferred work until this read.
         self._owner.on_read()
 
     # -------------------------------------------------------------- sending
     def send(self, frame: Frame) -> bool:
-        """Queue a frame; False if the queue is full or the connection closed."""
+        """Queue a frame. Return False if the queue is full or the connection is not open."""
         return self.queue(encode(frame))
 
     def queue(self, data: bytes) -> bool:
-        """Queue the bytes of a frame; False if the queue is full or the connection closed."""
+        """Queue an encoded frame. Return False if the queue is full or the connection is not open."""
         if self._state is not _State.OPEN or self._queued_bytes + len(data) > QUEUE_BYTES_MAX:
             return False
         if not self._queue:
@@ -178,11 +178,11 @@ class Connection(asyncio.Protocol):
         return True
 
     def flush(self) -> None:
-        """Write what is queued."""
+        """Write the queued frames."""
         self.write_queue()
 
     def write_queue(self) -> None:
-        """Give everything queued to the socket in one write, unless it is full."""
+        """Pass all queued frames to the socket in one write, unless writing is paused."""
         if self._queue and not self._paused and self._socket is not None:
             queue, self._queue, self._queued_bytes = self._queue, [], 0
             self._write(queue[0] if len(queue) == 1 else b"".join(queue))
@@ -199,7 +199,7 @@ class Connection(asyncio.Protocol):
         self._socket.write(data)
 
     def close(self, why: str) -> None:
-        """End the connection, notify the owner once, and fail a handshake under way."""
+        """Close the connection, fail any handshake in progress, and notify the owner once."""
         if self._state is _State.CLOSED:
             return
         self._state = _State.CLOSED
@@ -218,7 +218,7 @@ class Connection(asyncio.Protocol):
 
     # -------------------------------------------------------------- TLS
     def _unsealed(self, channel: Channel, data: bytes) -> bytes:
-        """Return what was sealed in ``data``; say what TLS itself has to say."""
+        """Decrypt ``data``, and send any TLS records that this produces."""
         assert self._socket is not None
         was_secured = channel.secured
         try:
@@ -228,7 +228,7 @@ class Connection(asyncio.Protocol):
                 raise
             raise NotTrusted(f"{self._where}: {error}") from None
         finally:
-            self._socket.write(channel.outgoing())  # After a failure it holds the reason.
+            self._socket.write(channel.outgoing())  # After a failure, this sends the alert.
         if channel.secured and not was_secured and self._dialled_as is not None:
             self._say_hello()
         return data
@@ -275,7 +275,7 @@ class Connection(asyncio.Protocol):
             self._take_answer(self._dialled_as, hello, wall)
 
     def _take_hello(self, hello: Local, version: int, wall: Millis) -> None:
-        """The listening end: accept the other, reject it, or first look up its id."""
+        """At the listening end, accept or reject the peer, or first wait until its id is known."""
         objection = self._owner.objection(hello, version, is_bulk=self.is_bulk)
         if objection is not None:
             self._refuse(objection)
@@ -288,7 +288,7 @@ class Connection(asyncio.Protocol):
             self._answer(hello, wall)
 
     def answer_if_known(self) -> None:
-        """Let the other end in, or not, if it waits and its id is known now."""
+        """Resume the handshake if it was waiting for the peer's id and that id is now known."""
         if self._state is _State.UNKNOWN and self._unknown is not None:
             hello, wall = self._unknown
             if not self._owner.is_unknown(hello.node):
@@ -304,7 +304,7 @@ class Connection(asyncio.Protocol):
         self._become_open(hello.node, hello.name, wall)
 
     def _take_answer(self, mine: Local, hello: Local, wall: Millis) -> None:
-        """The dialling end: make sure that it reached the node that it wanted."""
+        """At the dialling end, verify that the intended node responded."""
         stranger = mine.node == NOBODY
         if mine.cluster and hello.cluster != mine.cluster:
             self._fail_greeting(
@@ -330,7 +330,7 @@ class Connection(asyncio.Protocol):
         return impostor(hello, self._channel.peer, known, is_caller=is_caller)
 
     def _refuse(self, objection: str) -> None:
-        """The listening end: say why the other one is not let in."""
+        """At the listening end, send the reason for rejecting the peer, and close."""
         self._owner.refused(self._host, objection)
         self._write(encode(frame_of(Kind.REFUSED, objection)))
         self.close(objection)
@@ -349,7 +349,7 @@ class Connection(asyncio.Protocol):
         self._owner.opened(self, wall)
 
     def _failed(self, error: PeerError) -> None:
-        """The other end sent what it may not; a dial that is not established yet reports it."""
+        """Close after a protocol error. Report it to the dialler during a handshake, otherwise to the owner."""
         if self._dialled_as is not None and not self.greeted.done():
             self.greeted.set_exception(error)
         else:
@@ -374,6 +374,6 @@ class Connection(asyncio.Protocol):
 
 
 def _look_at(future: asyncio.Future[None]) -> None:
-    """Mark the outcome as seen: a dialler that gave up does not wait for it any more."""
+    """Retrieve the future's exception, so that asyncio does not log it if the dialler has stopped waiting."""
     if not future.cancelled():
         future.exception()

@@ -1,7 +1,7 @@
-"""How many file descriptors this process may have, and the part of them that connections may take.
+"""The process's file descriptor limit, and the share of it that connections may use.
 
-Each of the two listeners of a node gets a quarter. So however many connections there are, half is left for
-the database, which stops the node if it cannot open a file, and for the application.
+Each of a node's two listeners may use a quarter. So half is always left for the application and the database,
+which stops the node if it cannot open a file.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import Final
 from raftoral.system import allow_open_files, open_files_max
 
 ENOUGH: Final = 65_536
-"""More are not asked for: some programs that a process starts go through all that it may have."""
+"""The highest limit to request. Some child programs iterate over every possible descriptor."""
 CONNECTIONS_MAX: Final = 1_000
 ACCEPTED_AT_ONCE: Final = 32
-"""What a listener takes in one turn of the loop: it is refused only some turns later."""
+"""Connections accepted per loop iteration. Kept small, because excess ones are closed only some iterations later."""
 
 
 def raise_limit() -> None:
-    """Raise the soft limit of this process, as far as the hard one allows it."""
+    """Raise the process's soft limit on open files, as far as the hard limit allows."""
     allow_open_files(ENOUGH)
 
 

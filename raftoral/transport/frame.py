@@ -1,10 +1,10 @@
-"""Bytes to frames and back, without I/O.
+"""Encode and decode the frames that nodes exchange, without I/O.
 
-Owns the shape of everything that travels between nodes: length (u32), crc32 (u32), one record
-``[kind, group, body]``. Never reads a socket or a clock. The rule it keeps: a bound is checked
-before the bytes behind it are kept or parsed, and each mistake is a `PeerError`, never another
-exception. Cluster and sender are not in a frame: the handshake of the connection fixed them.
-The shape of this module (feed bytes, ask for the next event) follows h11.
+A frame is a length (u32), a crc32 (u32) and one record ``[kind, group, body]``. It names neither cluster nor
+sender, because the connection's handshake establishes both.
+
+Each size limit is checked before the bytes that it covers are buffered or parsed. Malformed input always raises
+`PeerError`, never another exception. The interface (feed bytes, then fetch the next event) follows h11.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.raft.messages import Message  # noqa: TC001  # read at run time, for its fields
 
 FRAME_BYTES_MAX: Final = 1024 * 1024
-"""Largest record of a frame, without its 8 bytes of header."""
+"""Maximum size of a frame's record, excluding the 8-byte header."""
 
 PROTOCOL_VERSION: Final = 1
 
@@ -29,20 +29,22 @@ _HEADER_BYTES: Final = _HEADER.size
 
 
 class Kind(IntEnum):
-    """What a frame carries; the body's fields stand beside each."""
+    """The kind of a frame. Each comment lists the fields of the body."""
 
     HELLO = 0  # protocol version, cluster, node, name, wall clock in ms
-    REFUSED = 1  # why, in words
+    REFUSED = 1  # reason
     BEAT = 2  # wall clock in ms
     RAFT = 3  # (group, message), (group, message), ...
     PROPOSE = 4  # entry kind, wants result, first proposal id, [command, ...]
-    PROPOSED = 5  # first proposal id, taken, refused, first index, term, error code, leader, why
-    APPLIED = 6  # proposal id, answer, proposal id, answer, ...
+    PROPOSED = (
+        5  # first proposal id, appended, rejected, first index, term, error code, leader, reason
+    )
+    APPLIED = 6  # proposal id, result, proposal id, result, ...
     REQUEST = 7  # request id, method, value
     REPLY = 8  # request id, value or None, error
     SNAPSHOT = 9  # transfer id, part number, kind of part, bytes
-    SNAPSHOT_ACK = 10  # transfer id, parts taken, verdict
-    BULK = 11  # as HELLO, on a connection for SNAPSHOT frames alone
+    SNAPSHOT_ACK = 10  # transfer id, parts received, verdict
+    BULK = 11  # like HELLO, but opens a connection for SNAPSHOT frames only
     IDLE = 12  # [group, term, commit index], ...; from format 3 on
 
 
@@ -50,9 +52,9 @@ _KINDS: Final = tuple(Kind)
 
 
 class Frame(NamedTuple):
-    """One message between two nodes; ``body`` holds ints, texts, bytes, None and lists of them.
+    """One message between two nodes. ``body`` holds ints, strings, bytes, None and lists of these.
 
-    That of a RAFT frame holds pairs of a group and a `Message`.
+    The body of a RAFT frame holds pairs of a group id and a `Message`.
     """
 
     kind: Kind
@@ -61,7 +63,7 @@ class Frame(NamedTuple):
 
 
 class _RaftFrame(NamedTuple):
-    """A RAFT frame as it is read: the types of all fields of all messages are checked at once."""
+    """The schema for decoding a RAFT frame, which checks the field types of all its messages in one pass."""
 
     kind: Kind
     group: GroupId
@@ -70,7 +72,7 @@ class _RaftFrame(NamedTuple):
 
 _read_raft: Final = record_reader(_RaftFrame)
 _RAFT_HEAD: Final = bytes([0x93, Kind.RAFT])
-"""How the record of a RAFT frame begins: a list of three, and the kind."""
+"""The first bytes of a RAFT frame's record: msgpack's marker for a list of three, and the kind."""
 
 
 def frame_of(kind: Kind, *body: object) -> Frame:
@@ -79,7 +81,7 @@ def frame_of(kind: Kind, *body: object) -> Frame:
 
 
 def encode(frame: Frame) -> bytes:
-    """Return the bytes of one frame; `LimitExceeded` if its record is larger than 1 MiB."""
+    """Encode one frame. Raises `LimitExceeded` if its record is larger than 1 MiB."""
     record = pack_record(frame)
     if len(record) > FRAME_BYTES_MAX:
         raise LimitExceeded(
@@ -90,24 +92,24 @@ def encode(frame: Frame) -> bytes:
 
 
 class Decoder:
-    """Cuts the bytes of one connection into frames; keeps at most one unfinished frame.
+    """An incremental parser from a connection's bytes to frames. It buffers at most one incomplete frame.
 
-    After a `PeerError` the connection is beyond repair: every further call raises it again.
+    A `PeerError` is final: every later call of `next_frame` raises it again.
     """
 
     def __init__(self) -> None:
         self._buffer = b""
         self._at = 0
         self._later: list[bytes] = []
-        self._missing = 0  # bytes that `_later` still lacks before joining is worth it
+        self._missing = 0  # bytes still needed in `_later` before joining is worthwhile
         self._broken: PeerError | None = None
 
     def receive(self, data: bytes) -> None:
-        """Take in what the connection delivered."""
+        """Add received bytes to the buffer."""
         if self._at == len(self._buffer) and not self._later:
             self._buffer, self._at, self._missing = data, 0, 0
             return
-        # Joined only once a whole frame is there: a frame sent byte by byte stays linear work.
+        # Join only once the frame is complete, so that a frame sent byte by byte still takes linear time.
         self._later.append(data)
         self._missing -= len(data)
         if self._missing <= 0:
@@ -116,7 +118,7 @@ class Decoder:
             self._later = []
 
     def next_frame(self) -> Frame | None:
-        """Return the next whole frame, or None until more bytes are received."""
+        """Return the next complete frame, or None if more bytes are needed."""
         if self._broken is not None:
             raise self._broken
         if self._later:
@@ -167,9 +169,9 @@ class Decoder:
 
 
 def fields_of(frame: Frame, *kinds: type) -> list[Any]:
-    """Return the body, whose fields have exactly these types; `PeerError` if they have not.
+    """Return the frame's body. Raises `PeerError` unless its fields have exactly the types ``kinds``.
 
-    ``object`` stands for any type.
+    ``object`` matches any type.
     """
     body = frame.body
     if len(body) != len(kinds) or any(

@@ -1,9 +1,10 @@
-"""What two nodes say first, and what each has against the other: decisions without a socket.
+"""The handshake between two nodes: the HELLO frame and the reasons to reject one. No I/O.
 
-Nothing but a handshake is read from a connection before the other end is known to be of this
-cluster. A node without an id yet, or one that calls an address, comes as a stranger (node 0). With
-TLS, a connection is as much worth as the certificate at its other end: the name in the HELLO must be
-the certificate's, and the id must be that name's, for the connection and so for all its frames.
+Only handshake frames are accepted until the other end is known to belong to this cluster. A node that has no id
+yet, or that calls an address, connects as an unidentified peer (node 0).
+
+With TLS, a connection is trusted only as far as its certificate. The name in the HELLO must match the
+certificate, and the node id must belong to that name. This authenticates every frame on the connection.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ STARTING: Final = "the called node is still starting"
 
 
 def hello_frame(local: Local, wall: Millis, *, is_bulk: bool = False) -> Frame:
-    """Return the first frame of a node on a connection; ``wall`` is its wall clock."""
+    """Return the first frame that a node sends on a connection. ``wall`` is its wall-clock time."""
     kind = Kind.BULK if is_bulk else Kind.HELLO
     return frame_of(kind, PROTOCOL_VERSION, local.cluster, local.node, local.name, wall)
 
 
 def read_hello(frame: Frame) -> tuple[int, Local, Millis]:
-    """Return protocol version, sender and its wall clock."""
+    """Decode a HELLO or BULK frame into the protocol version, the sender and its wall-clock time."""
     version, cluster, node, name, wall = fields_of(frame, int, str, int, str, int)
     if node < 0 or max(len(cluster), len(name)) > NAME_LENGTH_MAX:
         raise PeerError("the peer sent a HELLO with fields out of bounds")
@@ -36,9 +37,9 @@ def read_hello(frame: Frame) -> tuple[int, Local, Millis]:
 def objection(
     mine: Local, hello: Local, version: int, *, strangers: int, is_bulk: bool
 ) -> str | None:
-    """Return why a dialling node is rejected, whichever others are connected, or None.
+    """Return the reason to reject a dialling node, or None. Conflicts with connected peers are not checked here.
 
-    ``strangers`` counts those that are connected, this one included.
+    ``strangers`` is the number of unidentified connections, including this one.
     """
     match hello:
         case _ if version != PROTOCOL_VERSION:
@@ -62,10 +63,10 @@ def objection(
 
 
 def impostor(hello: Local, certified: str, known: str | None, *, is_caller: bool) -> str | None:
-    """Return why a node with the certificate ``certified`` may not say this hello, or None.
+    """Return the reason why ``hello`` does not match the certificate's name ``certified``, or None.
 
-    ``known`` is the name that belongs to the id which it claims, if that is known here. A node that
-    ``is_caller`` of an address takes any node there, also one unknown to it.
+    ``known`` is the name registered for the claimed id, or None if this node does not know the id. ``is_caller``
+    means that this node is calling an address, and so also accepts a node that it does not know.
     """
     if hello.name != certified:
         return (

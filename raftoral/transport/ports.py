@@ -1,4 +1,4 @@
-"""Which process holds a port, if the system says it."""
+"""Find the process that listens on a TCP port, using /proc."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LISTENING: Final = "0A"
 def holder_of(port: int) -> str | None:
     """Return ``process 123 (its command line)`` for the process that listens on TCP ``port``.
 
-    None where there is no /proc, no such process, or no right to look at it.
+    Returns None if there is no /proc, no such process, or no permission to inspect it.
     """
     sockets = {f"socket:[{inode}]" for inode in _inodes(port)}
     if not sockets:

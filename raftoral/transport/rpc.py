@@ -1,8 +1,11 @@
-"""Calls and answers over frames, for every transport.
+"""Request-response calls over frames, shared by all transports.
 
-Owns which call waits for which reply, and which method has which handler. Never opens a
-connection. The rule it keeps: every call ends, with its answer, with the handler's error, with the
-loss of its link or with its timeout; and a stranger reaches only what is open to strangers.
+`Rpc` matches replies to pending calls and dispatches requests to handlers. It opens no connections.
+
+Invariants:
+
+- Every call ends: with its response, the handler's error, the loss of its link, or a timeout.
+- An unidentified peer can call only the methods registered with ``open_to_strangers``.
 """
 
 from __future__ import annotations
@@ -34,33 +37,33 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 CALL_BYTES_MAX: Final = 768 * 1024
-"""The largest request or answer: a command or a page of a history with room to spare."""
+"""The largest request or response: comfortably more than a command or a page of history."""
 
 SERVED_AT_ONCE_MAX: Final = 1_000
-"""How many calls of peers may be in the making; the next ones are refused."""
+"""Maximum number of peers' calls that are served concurrently. Further calls are refused."""
 
 log = logging.getLogger(__name__)
 
 
 class Link(Protocol):
-    """A connection as far as calls need to know."""
+    """The part of a connection that `Rpc` needs."""
 
     @property
     def peer(self) -> NodeId:
-        """The node at the other end; 0 for a stranger."""
+        """The node at the other end, or 0 for an unidentified peer."""
         ...
 
     @property
     def certified(self) -> str:
-        """Which node the certificate at the other end names; empty without TLS."""
+        """The node name in the other end's certificate. Empty without TLS."""
         ...
 
     def send(self, frame: Frame) -> bool:
-        """Queue a frame; False if it was dropped."""
+        """Queue a frame. Return False if it was dropped."""
         ...
 
     def flush(self) -> None:
-        """Write what is queued."""
+        """Write the queued frames."""
         ...
 
 
@@ -71,7 +74,7 @@ class _Method:
 
 
 class Rpc:
-    """The calls of one node, asked and served."""
+    """The outgoing and incoming calls of one node."""
 
     def __init__(self) -> None:
         self._methods: dict[str, _Method] = {}
@@ -80,11 +83,11 @@ class Rpc:
         self._last_id = 0
 
     def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
-        """Answer calls of ``method`` by ``handler``; a later handler replaces an earlier one."""
+        """Register ``handler`` for ``method``, replacing any earlier handler."""
         self._methods[method] = _Method(handler, open_to_strangers)
 
     async def call(self, link: Link, method: str, body: Value, timeout: float) -> Value:
-        """Ask over ``link``; see `Transport.call` for what is raised."""
+        """Call ``method`` over ``link`` and return the response. See `Transport.call` for the errors."""
         self._last_id += 1
         request_id = self._last_id
         answer: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
@@ -103,7 +106,7 @@ class Rpc:
             self._asked.pop(request_id, None)
 
     async def call_here(self, node: NodeId, method: str, body: Value, timeout: float) -> Value:
-        """Ask this node itself; the answer goes through the codec as any other."""
+        """Call a handler of this node. Request and response pass through the codec, as in a remote call."""
         served = self._methods.get(method)
         if served is None:
             raise _no_such_call(method)
@@ -114,7 +117,7 @@ class Rpc:
             raise _no_answer(method, timeout) from None
 
     def on_reply(self, frame: Frame) -> None:
-        """Hand an answer to the call that waits for it; a late one is dropped."""
+        """Complete the call that a REPLY frame belongs to. A late reply is dropped."""
         request_id, value, error = fields_of(frame, int, object, object)
         _link, answer = self._asked.get(request_id, (None, None))
         if answer is None or answer.done():
@@ -128,7 +131,7 @@ class Rpc:
             raise PeerError("the peer sent an answer that holds no value") from None
 
     def on_request(self, link: Link, frame: Frame) -> None:
-        """Serve a call in a task of its own, or refuse it at once."""
+        """Serve a REQUEST frame in a new task, or refuse it immediately."""
         request_id, name, data = fields_of(frame, int, str, bytes)
         try:
             body = unpack_message(data)
@@ -155,7 +158,7 @@ class Rpc:
                 )
 
     async def close(self) -> None:
-        """Stop serving; the calls under way are cancelled."""
+        """Cancel the handlers that are running, and wait for them."""
         tasks = list(self._serving)
         for task in tasks:
             task.cancel()
@@ -176,7 +179,7 @@ class Rpc:
         self._reply(link, request_id, outcome)
 
     def _reply(self, link: Link, request_id: int, outcome: Value | RaftoralError) -> None:
-        """Send the answer; if the queue is full the caller's timeout speaks."""
+        """Send the reply. If the queue is full, the reply is dropped and the caller times out."""
         try:
             link.send(_reply_frame(request_id, outcome))
         except (LimitExceeded, errors.InvalidInput) as error:
@@ -204,12 +207,12 @@ def _no_answer(method: str, timeout: float) -> ProposalUnknown:
     return ProposalUnknown(f"no answer to {method} within {timeout:g} s; it may still take effect")
 
 
-# ------------------------------------------------------------------ errors across the wire
+# ------------------------------------------------------------------ encoding errors
 _BY_CODE: Final = errors.plain_kinds()
 
 
 def _described(data: bytes) -> RaftoralError:
-    """Return the error whose fields a peer sent."""
+    """Rebuild an error from the fields that a peer sent."""
     try:
         return errors.from_fields(dict(unpack_message(data)))  # type: ignore[arg-type]
     except (CorruptionError, TypeError, ValueError):
@@ -233,7 +236,7 @@ def _error_record(error: RaftoralError) -> list[Any]:
 
 
 def _error_of(record: object) -> RaftoralError:
-    """Return the error that the handler of a peer up to release 0.3 raised, as the same class."""
+    """Rebuild an error, with its class, from the record that releases up to 0.3 send."""
     try:
         match record:
             case [NotLeader.code, int(leader)]:

@@ -1,14 +1,14 @@
-"""One listener and one TCP connection a peer, shared by all groups; another one for snapshots.
+"""The TCP transport: one listener, and one connection per peer that all groups share.
 
-Owns the connections, the check of new ones, and redialling. Never looks into a frame that belongs
-to a group. The rules it keeps: of two nodes the one with the higher id dials and both use that
-connection; the other one waits a moment at its start, and its connection gives way to one that the
-higher id dialled. After a loss both dial at once, to learn whether the port refuses. A node without an id
-yet, or one that calls an address, comes as a stranger (node 0) on a short-lived connection that
-carries calls only.
+It accepts, checks and redials connections, and never inspects the frames of groups.
 
-While a node sends snapshots to a peer, it dials a second connection, whichever id is higher, that
-passes the same checks and carries nothing else, so that no heartbeat stands in line behind a chunk.
+Of two nodes, the one with the higher id dials, and both use that connection. The lower id waits briefly at
+startup before it dials too, and its connection yields to one that the higher id dialled. After a connection is
+lost, both dial immediately, to find out whether the port refuses connections. A node that has no id yet, or that
+calls an address, connects as an unidentified peer (node 0) on a short-lived connection that carries only calls.
+
+While a node sends snapshots to a peer, it dials a second, *bulk* connection, whichever id is higher. This passes
+the same checks and carries nothing else, so that heartbeats never queue up after a chunk.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 REFUSALS_MAX: Final = 1_000
 PATIENCE_S: Final = 1.0
-"""How long the lower id of a pair waits at first for the other to dial."""
+"""How long the node with the lower id initially waits for the other to dial."""
 REDIAL_FIRST_MS: Final = 50
 REDIAL_MAX_MS: Final = 1_000
 
@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 
 class TcpTransport:
-    """`base.Transport` over asyncio; `start` and `close` are called in the node's loop."""
+    """Implements `base.Transport` with asyncio. Call `start` and `close` in the node's event loop."""
 
     def __init__(
         self,
@@ -62,25 +62,25 @@ class TcpTransport:
         tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
-        """``wall`` reads the machine's clock; ``chance(n)`` gives 0..n-1, for the redial pauses.
+        """``wall`` reads the wall clock. ``chance(n)`` returns a random number from 0 to n - 1, for jitter.
 
-        Without ``tls`` all peers talk in the clear, and each is trusted to be the node that it
-        says. Unless it is ``insecure``, those on this machine must then be of the same user.
+        Without ``tls``, all traffic is plaintext and each peer is trusted to be the node that it claims to be.
+        Peers on this machine must then run as the same user or as root, unless ``insecure`` is set.
         """
         self.on_frame: Callable[[NodeId, Frame], None] = _ignore
         self.on_read: Callable[[], None] = _ignore
         self.on_peer_up: Callable[[NodeId, Millis], None] = _ignore
         self.on_peer_down: Callable[[NodeId], None] = _ignore
         self.name_of: Callable[[NodeId], str | None] = _ignore
-        """Says which node has an id, None if that is not known here; asked with TLS only."""
+        """Returns the name of the node with an id, or None if it is unknown. Used only with TLS."""
         self.on_unknown: Callable[[NodeId], None] = _ignore
-        """A trusted peer claims an id that no known node has; see `names_changed`."""
+        """Called when a trusted peer claims an unknown id; see `names_changed`."""
         self.is_removed: Callable[[NodeId], object] = _ignore
-        """Says whether the node with this id has left the cluster, so that it is not let in."""
+        """Returns whether the node with this id has left the cluster, in which case it is rejected."""
         self.on_expelled: Callable[[], None] = _ignore
-        """A peer knows that this node was removed from the cluster."""
+        """Called when a peer reports that this node was removed from the cluster."""
         self.has_stopped: Callable[[NodeId], object] = _ignore
-        """Says whether a node was told to stop, so that nobody is warned if it cannot be reached."""
+        """Returns whether a node was stopped on purpose, in which case failing to reach it logs no warning."""
         self.refusals: dict[NodeId | str, str] = {}
         self.rpc = Rpc()
         self.wall = wall
@@ -97,7 +97,7 @@ class TcpTransport:
         self._open: dict[NodeId, Connection] = {}
         self._refusing: set[NodeId] = set()
         self._pauses: dict[NodeId, asyncio.Event] = {}
-        """Ends the pause between two dials when the peer connects, so that a new loss is seen at once."""
+        """Set when the peer connects. This ends the redial backoff, so that the next loss is noticed immediately."""
         self._bulk_wanted: frozenset[NodeId] = frozenset()
         self._bulk_dialling: dict[NodeId, asyncio.Task[None]] = {}
         self._bulk_out: dict[NodeId, Connection] = {}
@@ -108,9 +108,9 @@ class TcpTransport:
         self._readable = select.poll()
         self._closed = False
 
-    # -------------------------------------------------------------- life
+    # -------------------------------------------------------------- lifecycle
     async def start(self) -> None:
-        """Listen; `UsageError` if the address cannot be used."""
+        """Start listening. Raises `UsageError` if the address cannot be used."""
         host, port = split_address(self._listen)
         try:
             self._server = await asyncio.get_running_loop().create_server(
@@ -131,14 +131,14 @@ class TcpTransport:
 
     @property
     def address(self) -> str:
-        """The address that is listened on, with the port that was given out for port 0."""
+        """The listening address, with the assigned port if port 0 was requested."""
         if self._server is None:
             return self._listen
         host, port = self._server.sockets[0].getsockname()[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     async def close(self) -> None:
-        """Close everything; calls that wait end with an error."""
+        """Close the listener and all connections. Pending calls fail."""
         self._closed = True
         dialling = [*self._dialling.values(), *self._bulk_dialling.values()]
         for task in dialling:
@@ -152,11 +152,11 @@ class TcpTransport:
 
     @property
     def local(self) -> Local:
-        """What this node says of itself."""
+        """This node's identity."""
         return self._local
 
     def become(self, local: Local) -> None:
-        """Take the id and the cluster that a joiner was given; connections begin again."""
+        """Adopt the id and cluster assigned to a joining node, and reconnect."""
         self._local = local
         for connection in list(self._all):
             connection.close("this node got its id")
@@ -164,7 +164,7 @@ class TcpTransport:
 
     # -------------------------------------------------------------- frames
     def send(self, to: NodeId, frame: Frame) -> bool:
-        """Queue a frame; see `base.Transport`. What goes to several peers in a row is encoded once."""
+        """Queue a frame; see `base.Transport`. A frame sent to several peers in a row is encoded only once."""
         connections = self._bulk_out if frame.kind is Kind.SNAPSHOT else self._open
         connection = connections.get(to)
         if connection is None:
@@ -174,7 +174,7 @@ class TcpTransport:
         return connection.queue(self._encoded[1])
 
     def set_bulk(self, peers: Collection[NodeId]) -> None:
-        """Keep a connection for SNAPSHOT frames to these peers."""
+        """Keep a bulk connection, for SNAPSHOT frames, to exactly these peers."""
         self._bulk_wanted = frozenset(peers)
         for node in self._bulk_dialling.keys() - self._bulk_wanted:
             self._bulk_dialling.pop(node).cancel()
@@ -183,11 +183,11 @@ class TcpTransport:
         self._dial_all()
 
     def bulk(self, node: NodeId) -> Connection | None:
-        """Return the connection for SNAPSHOT frames to ``node``, if it is there."""
+        """Return the bulk connection to ``node``, or None if there is none yet."""
         return self._bulk_out.get(node)
 
     def flush(self) -> None:
-        """Write what is queued, one write a peer."""
+        """Write the queued frames, with one write per peer."""
         self._encoded = None, b""
         if self._unflushed:
             for connection in self._unflushed:
@@ -195,15 +195,15 @@ class TcpTransport:
             self._unflushed.clear()
 
     def has_more(self) -> bool:
-        """Whether a socket is readable; asking costs a system call."""
+        """Whether any socket is readable. This costs a system call."""
         return bool(self._readable.poll(0))
 
     def connected(self) -> list[NodeId]:
-        """Return the peers that can be sent to, ascending."""
+        """Return the ids of the connected peers, in ascending order."""
         return sorted(self._open)
 
     def is_refused(self, node: NodeId) -> bool:
-        """Return whether the peer's port has refused a connection since the last one."""
+        """Return whether the peer's port has refused a connection since it was last connected."""
         return node in self._refusing
 
     def hang_up(self, node: NodeId) -> None:
@@ -231,17 +231,17 @@ class TcpTransport:
         self._dial_all()
 
     def names_changed(self) -> None:
-        """Answer the peers that wait because `name_of` did not know their id, if it does now."""
+        """Resume the handshakes that were waiting for `name_of` to learn a peer's id."""
         for connection in list(self._all):
             connection.answer_if_known()
 
     # -------------------------------------------------------------- calls
     def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
-        """Answer calls of ``method``."""
+        """Register the handler for ``method``."""
         self.rpc.serve(method, handler, open_to_strangers=open_to_strangers)
 
     async def call(self, target: NodeId | str, method: str, body: Value, timeout: float) -> Value:
-        """Ask a node by id or by address; see `base.Transport`."""
+        """Call a node by id or by address; see `base.Transport`."""
         if isinstance(target, str):
             return await self._call_address(target, method, body, timeout)
         if target == self._local.node:
@@ -263,7 +263,7 @@ class TcpTransport:
 
     # -------------------------------------------------------------- dialling
     def _dial_all(self) -> None:
-        """Keep one task for every peer, and another one for those that are sent snapshots."""
+        """Ensure that each peer has a dialling task, and a second one if it needs a bulk connection."""
         if self._local.node == NOBODY:
             return
         for node in self._peers:
@@ -293,13 +293,13 @@ class TcpTransport:
             except (Unavailable, PeerError, UsageError) as error:
                 if is_bulk or node not in self._open:
                     self.refused(node, str(error))
-            # Jitter, so that two restarted nodes do not keep step.
+            # Add jitter, so that two restarted nodes do not retry in lockstep.
             seconds = (pause_ms + self._chance(pause_ms)) / 1_000
             await (asyncio.sleep(seconds) if is_bulk else self._pause(node, seconds))
             pause_ms = min(2 * pause_ms, REDIAL_MAX_MS)
 
     async def _pause(self, node: NodeId, seconds: float) -> None:
-        """Wait so long, or until the peer is connected."""
+        """Sleep for ``seconds``, or until the peer connects."""
         if node not in self._open:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
@@ -314,9 +314,9 @@ class TcpTransport:
         *,
         is_bulk: bool = False,
     ) -> Connection:
-        """Return an open connection; `Unavailable` or `PeerError` with the reason if there is none.
+        """Dial ``address`` and return the connection after its handshake. Raises `Unavailable` or `PeerError`.
 
-        ``node`` is who must answer there; None takes anyone. ``address`` may be one of `all_at`.
+        ``node`` is the node that must respond; None accepts any. ``address`` may be a result of `all_at`.
         """
         name, _, at = address.rpartition("/")
         host, port = split_address(at)
@@ -351,7 +351,7 @@ class TcpTransport:
         return self._tls.dial_node(name)
 
     def refused(self, whom: NodeId | str, why: str) -> None:
-        """Keep the last reason for which there is no connection, and log each reason once."""
+        """Record why there is no connection with a peer, and log each distinct reason once."""
         if len(self._told) >= REFUSALS_MAX:
             self._told.clear()
             self.refusals.clear()
@@ -362,9 +362,9 @@ class TcpTransport:
             level = logging.INFO if is_usual else logging.WARNING
             log.log(level, "no connection with %s: %s", _named(whom), why)
 
-    # -------------------------------------------------------------- what connections report
+    # -------------------------------------------------------------- called by connections
     def objection(self, hello: Local, version: int, *, is_bulk: bool) -> str | None:
-        """Return why a dialling node is not let in, or None."""
+        """Return the reason to reject a dialling node, or None."""
         strangers = sum(1 for other in self._all if other.peer == NOBODY)
         why = objection(self._local, hello, version, strangers=strangers, is_bulk=is_bulk)
         if why is not None or hello.node == NOBODY:
@@ -381,15 +381,15 @@ class TcpTransport:
         return None
 
     def _is_lasting(self, connection: Connection) -> bool:
-        """Whether the higher id of the pair dialled it, so that it stays where both have."""
+        """Whether the higher id dialled this connection, which makes it the one to keep if both dialled."""
         return connection.has_dialled == (connection.peer < self._local.node)
 
     def is_unknown(self, node: NodeId) -> bool:
-        """Return whether no node is known here to have this id."""
+        """Return whether this node knows of no node with this id."""
         return node != NOBODY and self.name_of(node) is None
 
     def opened(self, connection: Connection, wall: Millis) -> None:
-        """A handshake ended well."""
+        """Register a connection whose handshake succeeded, resolving any duplicate."""
         if connection.peer == NOBODY:
             return
         connections = self._open
@@ -411,23 +411,23 @@ class TcpTransport:
             self.on_peer_up(connection.peer, wall)
 
     def began(self, connection: Connection) -> str | None:
-        """Take note of a connected socket; return why it must not stay, if so."""
+        """Register a newly connected socket. Return the reason to close it, or None."""
         self._all.add(connection)
         close_in_forks(connection.fileno)
         self._readable.register(connection.fileno, select.POLLIN)
         if self._closed:
             return "this node stops"
-        # What this node dials does not count: others may come in any number, and must not cut it off.
+        # Only accepted connections count, so that a flood of them cannot stop this node from dialling.
         if connection.has_dialled or sum(not each.has_dialled for each in self._all) <= self._most:
             return None
         return "too many connections"
 
     def stranger(self, sock: socket.socket) -> str | None:
-        """Return why a dialling process of this machine is not let in, or None."""
+        """Return the reason to reject a local process because of its user, or None."""
         return None if self._takes_all_users else stranger(sock)
 
     def ended(self, connection: Connection) -> None:
-        """A connection is closed, by either end."""
+        """Unregister a connection that either end has closed."""
         if connection in self._all:
             self._all.discard(connection)
             self._readable.unregister(connection.fileno)
@@ -441,12 +441,12 @@ class TcpTransport:
             self.on_peer_down(connection.peer)
 
     def wants_flush(self, connection: Connection) -> None:
-        """A connection has something queued."""
+        """Mark a connection as having queued frames."""
         self._unflushed.add(connection)
 
 
 def _is_refusal(error: OSError) -> bool:
-    """For a host with several addresses, asyncio keeps only the messages of the errors."""
+    """Whether the connection was refused. For a host with several addresses, asyncio keeps only the messages."""
     return error.errno == errno.ECONNREFUSED or f"[Errno {errno.ECONNREFUSED}]" in str(error)
 
 
@@ -455,4 +455,4 @@ def _named(whom: NodeId | str) -> str:
 
 
 def _ignore(*_arguments: Any) -> None:
-    """Stand for a callback that is not set."""
+    """Do nothing. The default for callbacks."""

@@ -1,6 +1,6 @@
-"""The Unix socket of a node, by which other processes of its user reach it without an address.
+"""A node's Unix socket, through which other processes of the same user reach it without an address.
 
-Owns where it is: beside the data, so that who knows the data folder finds the node.
+The socket is in the data folder, so the folder's path is enough to find the node.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ from raftoral.errors import Unavailable, UsageError
 from raftoral.system import IS_UNIX, require_unix
 
 UNIX: Final = "unix:"
-"""How the URL of a socket begins."""
+"""The prefix of a socket's URL."""
 NAME: Final = "node.sock"
 PATH_BYTES_MAX: Final = 103
-"""The longest path of a socket that all systems take."""
+"""The longest socket path that all systems accept."""
 WAITING_MAX: Final = 128
-"""How many connections the kernel keeps until they are accepted."""
+"""The listen backlog."""
 
 
 def socket_of(data: str | Path) -> Path:
-    """Return the path of the socket of the node that has this data folder.
+    """Return the socket path of the node that uses this data folder.
 
-    It is in the folder. If that makes it too long for a socket, it is in a private folder for temporary
-    files; `UsageError` if that folder is not private.
+    The socket is in the folder itself, unless that path would be too long. It is then in a private temporary
+    folder. Raises `UsageError` if that folder is not private.
     """
     require_unix("connecting by a data folder")
     path = Path(data).resolve() / NAME
     if len(os.fsencode(path)) <= PATH_BYTES_MAX:
         return path
-    import tempfile  # Late, with the next one, because commands seldom need them.
+    import tempfile  # Imported late, because commands rarely need it.
     from hashlib import blake2b
 
     folder = Path(tempfile.gettempdir()) / f"raftoral-{os.geteuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     status = folder.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        # Another user could listen there in the place of the node.
+        # Another user could listen there and impersonate the node.
         raise UsageError(
             f"other users can write to {folder}, where the socket of a node has to be if the path of its data "
             "folder is long; remove it, or use a data folder with a shorter path"
@@ -50,7 +50,7 @@ def socket_of(data: str | Path) -> Path:
 
 
 def nodes_in(folder: Path) -> list[Path]:
-    """Return the sockets of the nodes that run here with ``folder`` as data folder, or one in it."""
+    """Return the sockets of the running nodes whose data folder is ``folder`` or one of its subfolders."""
     if not IS_UNIX:
         return []
     locks = [*folder.glob("lock"), *folder.glob("*/lock")]
@@ -58,10 +58,10 @@ def nodes_in(folder: Path) -> list[Path]:
 
 
 def listener(path: Path) -> socket.socket:
-    """Return a socket at ``path`` that only this user can connect to.
+    """Return a listening socket at ``path`` that only this user can connect to.
 
-    It takes the place of one that no process listens to any more. Raises `Unavailable` if one does, and
-    `UsageError` if there can be no socket.
+    A stale socket file is replaced. Raises `Unavailable` if another process is listening there, and `UsageError`
+    if the socket cannot be created.
     """
     if is_served(path):
         raise Unavailable(f"another process listens at {path}; choose another path")
@@ -70,7 +70,7 @@ def listener(path: Path) -> socket.socket:
         if path.is_socket():
             path.unlink()
         sock.bind(str(path))
-        path.chmod(0o600)  # Before it listens, so that there is no moment for others.
+        path.chmod(0o600)  # Before listening, so that other users never have a chance to connect.
         sock.listen(WAITING_MAX)
         close_in_forks(sock.fileno())
     except OSError as error:

@@ -1,10 +1,9 @@
-"""Which user of this machine is at the other end of a loopback connection.
+"""Identify the local user at the other end of a loopback connection.
 
-Owns the question to the kernel, and the rule: a node in the clear serves its own user and root. Any user
-of a machine can dial its loopback addresses, and nothing else would keep them out. Never reads a byte of
-the connection.
+Any user of a machine can connect to its loopback addresses, so a node without TLS serves only its own user and
+root. The check reads nothing from the connection.
 
-The kernel is asked by netlink, which takes 23 us; the same line of `/proc/net/tcp` took 5 ms.
+The kernel is queried through netlink, which takes 23 us. Finding the same line in `/proc/net/tcp` took 5 ms.
 
 Source: sock_diag(7).
 """
@@ -34,13 +33,13 @@ _ASKED: Final = struct.Struct("=BBBxI")
 _ENDS: Final = struct.Struct("!HH16s16s")
 _REST: Final = struct.Struct("=III")
 _ANSWER: Final = struct.Struct("=BBBB48xIIII")
-"""Family, state, two timers; the socket's ends; then expiry, two queues, and the user."""
+"""Family, state, two timers; the socket's endpoints; then expiry, two queues, and the user id."""
 
 
 def stranger(sock: socket.socket) -> str | None:
-    """Return why the other end of an accepted connection is not served, or None if it is.
+    """Return the reason to reject an accepted connection because of its user, or None.
 
-    Only a loopback connection can be refused. The mode of a Unix socket has kept others out already.
+    Only loopback connections are checked. A Unix socket is already protected by its file mode.
     """
     if sock.family == socket.AF_UNIX:
         return None
@@ -64,7 +63,7 @@ def stranger(sock: socket.socket) -> str | None:
 
 @cache
 def is_known() -> bool:
-    """Return whether this system says who owns a connection; Linux does, for others there is a warning."""
+    """Return whether this system reports who owns a connection, as Linux does. If not, log a warning once."""
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.create_connection(listener.getsockname()) as client,
@@ -78,14 +77,14 @@ def is_known() -> bool:
 
 
 def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
-    """Return the user that owns the socket ``client``, which is connected to ``server`` here.
+    """Return the user id that owns the socket ``client``, which is connected to ``server`` on this machine.
 
-    None if the system does not say it, or the socket is closed: the kernel would call that root's.
+    Returns None if the system does not report it, or if the socket is closed, which the kernel attributes to root.
     """
     family = socket.AF_INET6 if ":" in client[0] else socket.AF_INET
     try:
         ends = [socket.inet_pton(family, host) for host in (client[0], server[0])]
-    except OSError:  # No address: some servers give their name.
+    except OSError:  # Not an IP address: some servers report their name.
         return None
     asked = _ASKED.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE)
     asked += _ENDS.pack(client[1], server[1], *ends) + _REST.pack(0, _NO_COOKIE, _NO_COOKIE)

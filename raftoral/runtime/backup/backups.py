@@ -1,18 +1,21 @@
-"""A consistent backup of a running cluster: the states of all groups at one moment, as one stream.
+"""Stream a consistent backup of all groups of a running cluster.
 
-Owns the cut through the groups and its parts while they are sent. The moment: each leader holds new
-proposals back and says which entry is its last; once all have said so, one member of each group takes its
-state at exactly that entry, and the leaders go on. So what is in the backup has all its causes in it: the
-child that a parent waits for, and the parent that a child answers, also where a client and no message of
-ours leads from one group to the next. Runs go on, their next commits wait for some milliseconds.
+A backup is a consistent cut through the groups:
 
-The rule it keeps: no clock decides. A member gives its state only if a quorum confirms, after all leaders
-have answered, that nothing was committed behind that entry; else all begin again.
+1. Each leader suspends new proposals and reports its last entry.
+2. Once all leaders have done so, one member of each group exports its state at exactly that entry.
+3. The leaders resume. Runs keep executing throughout; their next commits wait for a few milliseconds.
 
-The states are then read chunk by chunk, as fast as the caller takes them. The node that makes the backup renews
-all of them, on every node, for as long as the caller reads.
+The backup therefore contains the causes of everything in it: the child that a parent waits for, and the parent
+that a child reports to. This holds even if the causal link between two groups goes through a client.
 
-Source: a consistent cut as in Chandy and Lamport, "Distributed Snapshots" (1985), with held senders in place
+Correctness does not depend on clocks. A member exports its state only if a quorum confirms, after all leaders
+have responded, that nothing was committed after that entry. Otherwise the whole procedure is retried.
+
+The states are then read chunk by chunk, at the caller's pace. While the caller keeps reading, the node that takes
+the backup renews the exports on all nodes.
+
+Source: a consistent cut as in Chandy and Lamport, "Distributed Snapshots" (1985), with suspended senders instead
 of markers.
 """
 
@@ -40,23 +43,23 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 HOLD_S: Final = 1.0
-"""How long a group waits at most for the others; where all of them answer it is some milliseconds."""
+"""The longest that a group suspends proposals. If all groups respond, it takes a few milliseconds."""
 
 AGAIN_S: Final = 0.2
-"""How soon all begin again if one group has no leader, or went on."""
+"""Delay before retrying, for example because a group had no leader or committed another entry."""
 
 UNREAD_S: Final = 60.0
-"""How long a backup is kept that is not read, and a state that is not renewed; both take disk space."""
+"""How long an unread backup, or an export that is not renewed, is kept. Both pin disk space."""
 
 RETRY_S: Final = 30.0
-"""How long a chunk is requested again from a node that does not respond. Clients wait longer than this."""
+"""How long to keep requesting a chunk from a node that does not respond. Clients wait longer than this."""
 
 log = logging.getLogger("raftoral.backup")
 
 
 @dataclass(slots=True)
 class _State:
-    """The state of one group on its way out of this node."""
+    """The exported state of one group, which is being read from this node."""
 
     export: SnapshotExport
     chunks: Iterator[bytes]
@@ -68,7 +71,7 @@ class _State:
 
 @dataclass(frozen=True, slots=True)
 class _Cut:
-    """Which node keeps the state of a group for us, and under which name."""
+    """A reference to a group's exported state: the node that holds it, and its name there."""
 
     place: Place
     node: NodeId
@@ -77,7 +80,7 @@ class _Cut:
 
 @dataclass(slots=True)
 class _Backup:
-    """A backup on its way to the caller; ``cuts`` are the states that are still to be read."""
+    """A backup that is being streamed. ``cuts`` are the states that are still to be read."""
 
     cuts: list[_Cut]
     read_at: float
@@ -85,7 +88,7 @@ class _Backup:
 
 
 class Backups:
-    """The backups that this node makes, and its part in those of others."""
+    """Takes backups, and serves this node's part in the backups that other nodes take."""
 
     def __init__(self, routing: Routing, host: Host, unique: Callable[[], str]) -> None:
         self._routing = routing
@@ -101,10 +104,10 @@ class Backups:
         routing.serve("backup.drop", self._drop)
 
     async def stream(self) -> AsyncGenerator[bytes]:
-        """Yield the bytes of a backup (`raftoral.storage.backup`).
+        """Yield the bytes of a backup (see `raftoral.storage.backup`).
 
-        Raises `Unavailable` if a group has no leader, if a node is lost on the way, or if the caller
-        reads nothing for `UNREAD_S`.
+        Raises `Unavailable` if a group has no leader, if a node is lost during the backup, or if the caller reads
+        nothing for `UNREAD_S`.
         """
         routing = self._routing
         formed = management.cluster(routing.topology)
@@ -139,7 +142,7 @@ class Backups:
 
     # -------------------------------------------------------------- the stream
     async def _parts(self, head: Head, cuts: list[_Cut]) -> AsyncGenerator[bytes]:
-        """Yield the file. Each state is dropped, and removed from ``cuts``, once it is read."""
+        """Yield the parts of the file. Each state is dropped, and removed from ``cuts``, once it is read."""
         writer = BackupWriter()
         yield writer.head(head)
         while cuts:
@@ -152,7 +155,7 @@ class Backups:
         yield writer.end()
 
     async def _fetch(self, cut: _Cut, number: int) -> bytes:
-        """Return a chunk of a state. A broken connection or a pause of its node only delays it."""
+        """Fetch one chunk of a state, retrying for up to `RETRY_S` if its node is unavailable."""
         now, call = asyncio.get_running_loop().time, self._routing.call
         until = now() + RETRY_S
         while True:
@@ -161,7 +164,7 @@ class Backups:
             except UsageError as error:
                 if type(error) is not UsageError:
                     raise
-                # Releases up to 0.3 have only this call, which cannot be repeated.
+                # Releases up to 0.3 have only this call, which is not safe to retry.
                 chunk = await call(cut.node, "backup.read", [cut.name])
             except Unavailable as error:
                 if now() > until:
@@ -178,7 +181,7 @@ class Backups:
             return cast("bytes", chunk)
 
     async def _keep(self, backup: _Backup) -> None:
-        """Renew the states of a backup while it is read; then drop them."""
+        """Renew the states of a backup while it is being read, and drop them if reading stalls."""
         now = asyncio.get_running_loop().time
         while now() - backup.read_at < UNREAD_S:
             await asyncio.sleep(UNREAD_S / 6)
@@ -193,9 +196,9 @@ class Backups:
             log.warning("a backup was dropped because nothing was read for %g s", UNREAD_S)
             await self._drop_all(backup.cuts)
 
-    # -------------------------------------------------------------- the moment
+    # -------------------------------------------------------------- the consistent cut
     async def _cut_all(self, groups: list[GroupId]) -> list[_Cut]:
-        """Have the states of all groups kept as they are at one moment."""
+        """Export the states of all groups at a consistent cut."""
         loop = asyncio.get_running_loop()
         until = loop.time() + self._routing.timeout_s
         while True:
@@ -203,7 +206,7 @@ class Backups:
             held, problem = await _each(map(self._hold_at_leader, groups))
             if problem is None:
                 cuts, problem = await _each(self._take_at(*each) for each in held)
-            # A leader that does not hear this goes on by itself after a second.
+            # A leader that misses this call resumes automatically after a second.
             call = self._routing.call
             await _each(call(node, "backup.hold", [place.group, 0]) for node, place in held)
             if problem is None:
@@ -214,7 +217,7 @@ class Backups:
             await asyncio.sleep(AGAIN_S)
 
     async def _hold_at_leader(self, group: GroupId) -> tuple[NodeId, Place]:
-        """Have the leader of a group hold back; return who it is, and its last entry."""
+        """Suspend proposals at a group's leader. Return the leader and its last entry."""
         routing = self._routing
         asked = [routing.node] if routing.is_here(group) else routing.reachable_members(group)
         while asked:
@@ -237,9 +240,9 @@ class Backups:
     async def _drop_all(self, cuts: list[_Cut]) -> None:
         await _each(self._routing.call(cut.node, "backup.drop", [cut.name]) for cut in cuts)
 
-    # -------------------------------------------------------------- what a leader does for it
+    # -------------------------------------------------------------- serving calls
     async def _hold(self, group: int, wanted: int) -> Value:
-        """Hold proposals back, or go on; return index and term of the last entry."""
+        """Suspend or resume a group's proposals, and return its last index and current term."""
         member = self._host.groups.get(GroupId(group))
         if member is None:
             raise Unavailable(f"group {group} is not on this node any more")
@@ -248,7 +251,7 @@ class Backups:
         return [*last]
 
     async def _take(self, group: int, index: int, term: int) -> Value:
-        """Keep the state of a group at its last entry; return its name."""
+        """Export a group's state at exactly the given entry, and return a name for the export."""
         gid, now = GroupId(group), asyncio.get_running_loop().time
         until = now() + HOLD_S
         await self._host.read_barrier(gid, HOLD_S)
@@ -263,14 +266,14 @@ class Backups:
         return name
 
     async def _read(self, name: str) -> Value:
-        """Return the next chunk of a state; nothing behind the last one."""
+        """Return the next chunk of a state, or empty bytes after the last one."""
         state = self._states.get(name)
         if state is None:
             raise Unavailable("this node no longer has that state; start the backup again")
         return await self._chunk(name, state.sent)
 
     async def _chunk(self, name: str, number: int) -> Value:
-        """Return the next chunk of a state, or the last one again; None if the state is gone."""
+        """Return chunk ``number``, which must be the next or the previous one. None if it is unavailable."""
         state = self._states.get(name)
         if state is None or number not in (state.sent - 1, state.sent):
             return None
@@ -290,7 +293,7 @@ class Backups:
         return None
 
     async def _digest(self, name: str) -> Value:
-        """Return the digest of a state and drop it; others have the loop for most of the time."""
+        """Return the digest of a state and drop it. Uses at most a tenth of the event loop's time."""
         now = asyncio.get_running_loop().time
         while True:
             began = now()
@@ -307,14 +310,14 @@ class Backups:
         return None
 
     def tick(self) -> None:
-        """Let go of what is not read any more."""
+        """Close the exports that have been neither read nor renewed for `UNREAD_S`."""
         late = asyncio.get_running_loop().time() - UNREAD_S
         for name in [name for name, state in self._states.items() if state.read_at < late]:
             self._states.pop(name).export.close()
 
 
 async def _each(work: Iterable[Coroutine[None, None, T]]) -> tuple[list[T], RaftoralError | None]:
-    """Do all of ``work`` at once; return what came of it, and the first error."""
+    """Run all of ``work`` concurrently. Return the successful results and the first `RaftoralError`."""
     done: list[T] = []
     problem: RaftoralError | None = None
     for each in await asyncio.gather(*work, return_exceptions=True):

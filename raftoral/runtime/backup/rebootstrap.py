@@ -1,7 +1,7 @@
-"""The data folder of a new cluster with one node, made from the states of another cluster's groups.
+"""Create the data folder of a new single-node cluster from the states of another cluster's groups.
 
-Owns the folder while it is made. The rule it keeps: nothing is at the folder's place before all of it
-is there and on the disk; so no half of it is ever taken for a node's data.
+The folder is built under a temporary name and renamed once it is complete and synced, so a partial folder is
+never mistaken for a node's data.
 """
 
 from __future__ import annotations
@@ -37,12 +37,14 @@ def make_folder(
     name: str,
     complete: Collection[GroupId] = (),
 ) -> Identity:
-    """Make the data folder of a new cluster's first node; return who it is.
+    """Create the data folder of a new cluster's first node, and return the node's identity.
 
-    ``groups`` are the states as chunks, in the order of `raftoral.storage.snapshots`. An empty ``name``
-    gives the node the usual one. Live runs are marked (`raftoral.machines.restored_runs`), except in the
-    ``complete`` groups, which have lost nothing. Raises `UsageError` if there is anything in ``folder``,
-    `StorageFailed`, and whatever ``groups`` raises; then there is no folder.
+    ``groups`` yields each group's state as chunks, in the format of `raftoral.storage.snapshots`. An empty
+    ``name`` selects the default node name. Live runs are marked as restored (see
+    `raftoral.machines.restored_runs`), except in the ``complete`` groups, which have lost nothing.
+
+    Raises `UsageError` if ``folder`` is not empty, `StorageFailed` on a disk error, and whatever ``groups``
+    raises. In those cases no folder is created.
     """
     check_free(folder)
     try:
@@ -52,7 +54,7 @@ def make_folder(
         raise StorageFailed(f"cannot write to {folder.parent}: {error.strerror}") from None
     try:
         identity = _fill(draft, groups, name, complete)
-        draft.rename(folder)  # It may take the place of an empty folder, and of nothing else.
+        draft.rename(folder)  # This can replace an empty folder, but nothing else.
         sync_folder(folder.parent)
     except OSError as error:
         raise StorageFailed(f"cannot write {folder}: {error.strerror}") from None
@@ -62,7 +64,7 @@ def make_folder(
 
 
 def check_free(folder: Path) -> None:
-    """Raise `UsageError` unless a new data folder may be made there."""
+    """Raise `UsageError` unless ``folder`` is missing or an empty folder."""
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(f"there is something in {folder} already; choose a new folder")
 
@@ -103,14 +105,14 @@ def _mark(store: NodeStore, complete: Collection[GroupId]) -> None:
     for group in groups:
         kept = store.group(group)
         live = () if group in complete else restored_runs.mark_runs(kept.machine)
-        # A complete group may have asked an incomplete one for a run, and now asks again.
+        # A complete group may have sent a start to an incomplete one, and will now resend it.
         for _ in chain(live, restored_runs.mark_starts(kept.machine, now)):
             kept.stage()
             store.flush(sync=False)
 
 
 def _take(store: NodeStore, place: Place, chunks: Iterable[bytes]) -> None:
-    """Take in the state of one group, as a snapshot comes in."""
+    """Import the state of one group as a snapshot."""
     meta = SnapshotMeta(place.index, place.term, ConfState())
     importer = store.group(place.group).importer(meta)
     digest = sha256()

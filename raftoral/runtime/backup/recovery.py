@@ -1,10 +1,10 @@
-"""What the folders of lost clusters' nodes still hold, and a new cluster from it.
+"""Disaster recovery: build a new cluster from the surviving data folders of one that lost its quorum.
 
-Owns the choice of the best copy of each group, in Raft's own order: the last term, then the last index. The
-rule it keeps: the folders stay as they are, so that a wrong decision can be taken back.
+For each group the most up-to-date copy is chosen, in Raft's order: by last term, then by last index. The source
+folders are left unchanged, so that a wrong decision can be reversed.
 
-Everything in a log counts as committed here, since no majority is left to ask. That may add what no client
-got an answer for, and drops nothing that was acknowledged.
+Every entry in a log is treated as committed, since there is no majority left to confirm it. This may add commands
+that were never acknowledged to a client, but drops no acknowledged entry that the copy holds.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ BYTES_AT_ONCE: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The best copy of a group; without a ``folder`` there is none.
+    """The best surviving copy of a group. ``folder`` is None if there is no copy.
 
-    ``at`` is the time of its newest entry, ``runs`` counts those that have not been removed. Of the group's
-    ``voters`` so many have left ``copies``.
+    ``at`` is the timestamp of its newest entry, and ``runs`` counts the runs that have not been removed.
+    ``copies`` is the number of surviving copies, out of the group's ``voters``.
     """
 
     group: GroupId
@@ -58,15 +58,15 @@ class Found:
 
     @property
     def is_complete(self) -> bool:
-        """Whether any majority that acknowledged something has left one of the copies."""
+        """Whether every possible majority includes a surviving copy, so that nothing acknowledged is lost."""
         return self.copies > 0 and self.copies + self.voters // 2 + 1 > self.voters
 
 
 class Recovery:
-    """The folders of the nodes that survived, claimed until the end of the context."""
+    """The surviving data folders. As a context manager, it keeps them locked until it exits."""
 
     def __init__(self, folders: Sequence[Path]) -> None:
-        """Open and compare them; `UsageError` unless all belong to one cluster and none is in use."""
+        """Open and compare the folders. Raises `UsageError` if one is in use or they are of different clusters."""
         self._stack = ExitStack()
         self._stores: dict[Path, NodeStore] = {}
         self._places: dict[GroupId, Place] = {}
@@ -86,7 +86,7 @@ class Recovery:
         self._stack.close()
 
     def make_folder(self, folder: Path, name: str) -> Identity:
-        """Make the data folder of a new cluster's first node; see `raftoral.runtime.backup.rebootstrap`."""
+        """Create the data folder of a new cluster's first node; see `raftoral.runtime.backup.rebootstrap`."""
         complete = {each.group for each in self.found if each.is_complete}
         return make_folder(folder, self._groups(), name, complete)
 
@@ -141,7 +141,7 @@ class Recovery:
 
 
 def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
-    """Apply the entries of a log that the machine does not have yet."""
+    """Apply the log's unapplied entries to ``state``."""
     behind, at = Index(store.last_index() + 1), Index(store.applied + 1)
     while at < behind:
         for _, index, kind, data in store.entries(at, behind, BYTES_AT_ONCE):

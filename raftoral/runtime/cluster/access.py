@@ -1,7 +1,7 @@
-"""Tokens and revoked certificates, as one node checks and changes them.
+"""Check, create and revoke API tokens, and check and revoke certificates.
 
-A check reads the node's own copy of group 0, so it also works during an election. The rule it keeps: a node that has
-not confirmed its copy for five minutes accepts nothing, because it would not know what was revoked.
+A check reads the node's own replica of group 0, so it also works during an election. A node that has not
+confirmed for five minutes that its replica is current accepts nothing, because it may have missed a revocation.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ CUT_OFF_S: Final = 300.0
 CONFIRM_EVERY_S: Final = 15.0
 CONFIRM_WITHIN_S: Final = 2.0
 VALID_FOR_S: Final = 0.05
-"""How long a check of a token is reused at most, since the group's clock may jump."""
+"""Maximum time for which a token check is cached. It is short because the group's clock may jump."""
 
 
 class Access:
-    """All methods but `just_checked` belong to the node's loop; ``now`` is the clock of group 0."""
+    """A node's access control. ``now`` is group 0's clock. Only `just_checked` may be called off the node's loop."""
 
     def __init__(self, routing: Routing, now: Callable[[], Millis]) -> None:
         self._routing = routing
@@ -41,7 +41,7 @@ class Access:
         self._confirmed_at = self._tried_at = -math.inf
         self._task: asyncio.Task[bool] | None = None
         self._checked: dict[str, tuple[TokenView, int, float]] = {}
-        """The tokens that were just valid: with which index of group 0, and until when that can be relied on."""
+        """Recently validated tokens, each with the applied index of group 0 and the time until which it is cached."""
         routing.serve("access.confirm", self._confirm)
 
     async def add(self, digest: str, name: str, scopes: list[str], lifetime_ms: int) -> TokenView:
@@ -78,9 +78,12 @@ class Access:
         return [node for node, has in zip(nodes, answers, strict=True) if not has]
 
     async def check(self, digest: str) -> TokenView:
-        """Return a valid token; `Unauthenticated` for any other, `Unavailable` if this node cannot know."""
+        """Return the valid token with this digest.
+
+        Raises `Unauthenticated` if there is none, and `Unavailable` if this node is cut off from its cluster.
+        """
         token_id = digest[: tokens.ID_LENGTH]
-        # One that is unknown here may have been made a moment ago, at another node.
+        # An unknown token may have just been created on another node, so catch up first.
         await self._require_recent(
             CUT_OFF_S if tokens.find(self._routing.topology, token_id) else 0
         )
@@ -103,16 +106,16 @@ class Access:
         return view
 
     def just_checked(self, digest: str) -> TokenView | None:
-        """Return what `check` has just returned, unless that may have changed. Called from any thread.
+        """Return the cached result of `check`, or None if it may be stale. Safe to call from any thread.
 
-        A request is checked up to three times, and each `check` is a trip to the node's loop.
+        A request is checked up to three times, and each `check` costs a round trip to the node's loop.
         """
         view, index, until = self._checked.get(digest, (None, 0, 0.0))
         is_current = index == self._routing.applied(MANAGEMENT) and self._loop.time() < until
         return view if is_current else None
 
     async def check_certificate(self, serial: str) -> None:
-        """Raise as `check` does, for a certificate that TLS has verified."""
+        """Check a certificate that TLS has verified for revocation. Raises the same errors as `check`."""
         await self._require_recent(CUT_OFF_S)
         if serial in tokens.revoked_certificates(self._routing.topology):
             raise Unauthenticated(
@@ -135,7 +138,7 @@ class Access:
             )
 
     async def _confirm(self) -> bool:
-        """Return whether this node has everything of group 0 that was committed when it was asked."""
+        """Catch up with group 0 through a read barrier, and return whether that succeeded in time."""
         began = self._loop.time()
         try:
             async with asyncio.timeout(CONFIRM_WITHIN_S):
@@ -146,7 +149,7 @@ class Access:
         return True
 
     def tick(self) -> None:
-        """Confirm the copy from time to time, if anything is checked against it."""
+        """Periodically confirm that the replica is current, if tokens or certificates are in use."""
         if self._loop.time() - self._tried_at >= CONFIRM_EVERY_S:
             self._tried_at = self._loop.time()
             self._checked.clear()
@@ -154,6 +157,6 @@ class Access:
                 self._task = self._loop.create_task(self._confirm())
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel the confirmation in flight."""
         if self._task is not None:
             self._task.cancel()

@@ -1,15 +1,19 @@
-"""Who founds a cluster, when equal processes start together and none of them has data.
+"""Choose the node that bootstraps a cluster, when identical processes without data start together.
 
-Owns the rules, without clock, disk or network. Each node promises to wait for one founder, and stores that
-before it says so. Only seeds can be founders, since all nodes hear the seeds; they are named by their
-addresses, and the smallest that is heard is promised. A node founds if enough nodes have promised to wait
-for it: as many as are expected, and a majority of the seeds.
+These are pure rules, without clock, disk or network. Each node promises to wait for one *founder*, and stores its
+promise before announcing it. Only seeds can be founders, since all nodes contact the seeds. Seeds are identified
+by address, and a node promises the smallest address that responds. A node bootstraps once enough nodes have
+promised to wait for it: the expected number of nodes, including a majority of the seeds.
 
-Two clusters cannot come of this. A seed never promises an address above its own, so a promise only passes
-to smaller ones, and a seed that promised another one has given up founding for good. A node leaves the seed
-that it promised only after that one gave up. So of two founders, whose majorities share a seed, one had
-given up. What the rules rest on: an address is one node at a time, and no disk is lost in the second of the
-founding.
+This cannot create two clusters:
+
+- A seed never promises an address above its own, so promises only move to smaller addresses, and a seed that has
+  promised another has withdrawn as a founder for good.
+- A node abandons the seed that it promised only after that seed has withdrawn.
+- The majorities of two founders would share a seed, so one of the two must have withdrawn.
+
+The argument assumes that an address belongs to one node at a time, and that no disk is lost during the second in
+which the cluster is bootstrapped.
 """
 
 from __future__ import annotations
@@ -21,16 +25,16 @@ if TYPE_CHECKING:
 
 
 class Newcomer(NamedTuple):
-    """What a node without a cluster says: its address, and that of the founder that it waits for."""
+    """The announcement of a node without a cluster: its address, and that of the founder that it waits for."""
 
     address: str
     promised: str = ""
 
 
 def promise(me: Newcomer, seeds: Sequence[Newcomer | None]) -> Newcomer:
-    """Return what this node says from now on; store it before it is said.
+    """Return this node's updated announcement. Store it before sending it.
 
-    ``seeds`` has what each seed says, this node perhaps among them; None for one that is silent.
+    ``seeds`` holds the announcement of each seed, possibly including this node, or None for a seed that is silent.
     """
     known = {each.address: each for each in seeds if each is not None}
     if me.promised == me.address:
@@ -41,7 +45,7 @@ def promise(me: Newcomer, seeds: Sequence[Newcomer | None]) -> Newcomer:
     elif 2 * len(known) > len(seeds) and (min(known) <= me.address or None not in seeds):
         chosen = min(
             known
-        )  # A silent seed might be this node itself, which must not promise upwards.
+        )  # A silent seed might be this node itself, which must not promise a higher address.
     else:
         chosen = ""
     return me._replace(promised=chosen)
@@ -50,7 +54,10 @@ def promise(me: Newcomer, seeds: Sequence[Newcomer | None]) -> Newcomer:
 def may_found(
     me: Newcomer, seeds: Sequence[Newcomer | None], others: Iterable[Newcomer], expect: int
 ) -> bool:
-    """Tell whether enough nodes wait for this one, itself among them; ``others`` asked here lately."""
+    """Return whether enough nodes, including this one, are waiting for it to bootstrap.
+
+    ``others`` are the nodes that contacted this one recently.
+    """
     heard = (me, *others, *(each for each in seeds if each is not None))
     waiting = {each.address for each in heard if each.promised == me.address}
     seats = sum(each is not None and each.address in waiting for each in seeds)

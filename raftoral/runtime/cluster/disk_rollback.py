@@ -1,11 +1,11 @@
-"""Notices that this node's disk is an older copy of itself: its peers know what it had stored.
+"""Detect that this node's disk was rolled back to an older copy, using what its peers remember of it.
 
-Every two seconds a node tells its peers the last committed entry that it has of each group, if that changed, and
-they keep it with their copy of the group. It asks each peer for this once, when it first hears of it, and
-compares the answer with its own logs as they were at its start, since the leader fills them up at once. The rule
-it keeps: a node stops only on proof. A committed entry never
-leaves a log, except behind a snapshot; so a log that ends before it, or has another entry there, is not the one
-that had it.
+Every two seconds, a node reports to its peers its last applied entry in each group where that has changed. The
+peers store it with their replica of the group. After a start, the node queries each peer once for these records.
+It compares them with its logs as they were at startup, since the leader refills the logs immediately.
+
+A node stops only on proof. A committed entry never leaves a log except through compaction, so a log that ends
+before that entry, or has a different entry at its index, is not the log that held it.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ TELL_EVERY_TICKS: Final = 8
 
 
 class RollbackDetector:
-    """What this node asks its peers about itself, and what it tells them about them."""
+    """Exchanges log positions with peers, and checks their records of this node against its disk."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self._routing = routing
         self._host = host
         self._ticks = 0
         self._began: dict[GroupId, Index] = {}
-        """Where each log ended when this node started."""
+        """The last index of each log when this node started."""
         self._told: dict[GroupId, Index] = {}
         self._asked: dict[NodeId, asyncio.Task[None]] = {}
         self._telling: set[asyncio.Task[None]] = set()
@@ -45,7 +45,7 @@ class RollbackDetector:
         routing.serve_peer("log.remembered", self._remembered)
 
     def tick(self) -> None:
-        """Ask peers that are new, tell all; raise `CorruptionError` once one has given proof."""
+        """Query new peers and report to the others. Raises `CorruptionError` once a peer has proved a rollback."""
         if self._proof is not None:
             raise self._proof
         if not self._ticks:
@@ -58,20 +58,21 @@ class RollbackDetector:
                 self._asked[node] = start(self._ask(node))
         self._ticks += 1
         if self._ticks % TELL_EVERY_TICKS == 0 and (news := self._news()):
-            # Who has not answered yet must not take what is stored now for what was stored before.
+            # Skip peers that have not responded to our query yet: they would return this new index, and we would
+            # mistake it for one from before the restart.
             for node in [each for each in peers if self._asked[each].done()]:
                 task = start(self._tell(node, news))
                 self._telling.add(task)
                 task.add_done_callback(self._telling.discard)
 
     def close(self) -> None:
-        """Stop asking."""
+        """Cancel the calls in flight."""
         for task in (*self._asked.values(), *self._telling):
             task.cancel()
 
-    # -------------------------------------------------------------- telling
+    # -------------------------------------------------------------- reporting
     def _news(self) -> list[Value]:
-        """Return group, index and term of the last entry applied, where there is a new one."""
+        """Return [group, index, term] of the last applied entry, for each group where it has changed."""
         news: list[Value] = []
         for group, member in self._host.groups.items():
             index = member.store.applied
@@ -95,12 +96,12 @@ class RollbackDetector:
                 member.store.set_acknowledged({**others, node: (Index(index), Term(term))})
         return None
 
-    # -------------------------------------------------------------- asking
+    # -------------------------------------------------------------- querying
     async def _ask(self, node: NodeId) -> None:
         try:
             answer = await self._routing.call(node, "log.remembered", [])
         except UsageError:
-            return  # It has an older release, which keeps nothing of the kind.
+            return  # The peer runs an older release, which keeps no such records.
         except RaftoralError:
             del self._asked[node]
             return
@@ -108,7 +109,7 @@ class RollbackDetector:
             self._compare(node, GroupId(group), Index(index), Term(term))
 
     async def _remembered(self, node: NodeId) -> Value:
-        """Return for each group the entry that ``node`` is known to have: group, index, term."""
+        """Return [group, index, term] of the last entry that ``node`` is known to have, for each group."""
         return [
             [group, *member.store.acknowledged[node]]
             for group, member in self._host.groups.items()
@@ -119,7 +120,7 @@ class RollbackDetector:
         member = self._host.groups.get(group)
         began = self._began.get(group)
         if member is None or not began:
-            return  # It is not in the group any more, or is new there.
+            return  # This node has left the group, or is new to it.
         store = member.store
         if index > began:
             there = f"its log ended at {began}"

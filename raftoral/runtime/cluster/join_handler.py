@@ -1,8 +1,8 @@
-"""How a stranger becomes a node: the other end of `joining`, at each node of a cluster.
+"""Serve requests to join the cluster. This is the server side of `joining`, and runs on every node.
 
-Owns the calls of strangers that want to join. An id is given by group 0, once for a nonce; with TLS,
-only under the name that the caller's certificate has. A node that lost its disk comes as a stranger too:
-it gets a new id, since it has forgotten its votes, and all places of its silent namesake.
+Group 0 assigns one node id per nonce. With TLS, a node can join only under the name in its certificate. A node
+that has lost its disk joins like a new one. It is assigned a new id, because it has forgotten its votes, and it
+takes over all group memberships of the silent node with the same name.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 
 ALIVE_S: Final = 1.0
-"""How long a node may take to show that it still runs, before another takes its place."""
+"""How long a node has to show that it is still running, before a newcomer replaces it."""
 
 
 class JoinHandler:
-    """Answers who wants to join; as unavailable until `open`."""
+    """Serves join requests. They fail with `Unavailable` until `open` is called."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -37,7 +37,7 @@ class JoinHandler:
         transport.serve("cluster.id", self._serve_id, open_to_strangers=True)
 
     def open(self, host: Host) -> None:
-        """Answer from now on: this node has its place in the cluster."""
+        """Start accepting joins, now that this node is a member of the cluster."""
         self._host = host
 
     async def _serve_join(self, _sender: NodeId, body: Value) -> Value:
@@ -78,15 +78,16 @@ class JoinHandler:
         return [self._transport.local.cluster, new.id, new.name, peers]
 
     async def _silent_namesake(self, host: Host, name: str, address: str) -> NodeId:
-        """Return the node that a newcomer was before it lost its disk; 0 if there is none.
+        """Return the id that a newcomer had before it lost its disk, or 0.
 
-        That is one with its name, or if it has none with its address, which does not answer any more.
+        This is a node that no longer responds and has the same name or, if the newcomer has no name, the same
+        address.
         """
         for each in reversed(list(management.nodes(host.groups[MANAGEMENT].state))):
             if each.id == host.node or not (each.name == name if name else each.address == address):
                 continue
             if each.address == address:
-                return each.id  # The newcomer is who listens there.
+                return each.id  # The newcomer now listens there, so the old node is gone.
             if each.id in self._transport.connected():
                 return NOBODY
             try:
@@ -103,7 +104,7 @@ class JoinHandler:
         return cluster
 
     async def _formed(self) -> Host:
-        """Return the host if this node is in a cluster that has its first member."""
+        """Return the host. Raises `Unavailable` until this node is in a cluster with at least one member."""
         host = self._host
         if host is not None:
             await host.read_barrier(MANAGEMENT, timeout=5.0)

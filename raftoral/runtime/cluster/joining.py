@@ -1,8 +1,8 @@
-"""Who this node is: founder of a cluster, its new member, or one that comes back.
+"""Establish a node's identity at startup: bootstrap a cluster, join one, or check the stored one.
 
-Owns the first minute of a node. A node gets its id from group 0 by consensus, once; the nonce that
-it asks with is kept on its disk, so asking again after a crash gives the same id. So is the promise to
-wait for one founder (`raftoral.runtime.cluster.bootstrap`), before any other node hears of it.
+Group 0 assigns each node its id once, by consensus. The nonce of the join request is stored on disk first, so
+repeating the request after a crash returns the same id. The promise to wait for a founder (see
+`raftoral.runtime.cluster.bootstrap`) is also stored before any other node learns of it.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ log = logging.getLogger("raftoral.join")
 FOUNDER: Final = NodeId(1)
 ASK_AGAIN_S: Final = 0.2
 _BASE: Final = SnapshotMeta(Index(1), Term(1), ConfState(voters=(FOUNDER,)))
-"""Where the logs of a new cluster begin: everyone who joins starts from a snapshot behind it."""
+"""The base of a new cluster's logs. It is past index 0, so that every joining node starts from a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who this node is, and where it can find the others; ``is_new``: it has just become that."""
+    """A node's identity and its peers' addresses. ``is_new`` means that it has just bootstrapped or joined."""
 
     identity: Identity
     peers: dict[NodeId, str]
@@ -52,9 +52,9 @@ class Membership:
 
 
 def found(store: NodeStore, config: NodeConfig) -> Membership:
-    """Make this node the first of a new cluster; nothing is there before its identity is."""
+    """Bootstrap a new cluster with this node as its first member. Storing the identity commits it."""
     for group in store.groups():
-        store.drop(group)  # An earlier founding was cut off before its identity was stored.
+        store.drop(group)  # Left by a bootstrap that was interrupted before it stored the identity.
     for number in range((config.groups or GROUPS) + 1):
         store.group(GroupId(number)).bootstrap(_BASE)
     store.flush(sync=True)
@@ -70,9 +70,10 @@ async def join(
     seeds: Seeds,
     say: Callable[[str], None],
 ) -> Membership:
-    """Join the cluster of the seeds, or found it if that is this node's turn; ``say`` what is missing.
+    """Join the seeds' cluster, or bootstrap one if this node is chosen as the founder.
 
-    Raises `UsageError` if the cluster refuses.
+    Retries until it succeeds, calling ``say`` with the reason for each delay. Raises `UsageError` if the cluster
+    refuses the node.
     """
     nonce = _kept(config.data, "join") or _keep(config.data, "join", uuid4().hex)
     if config.expect is not None:
@@ -89,10 +90,10 @@ async def join(
         for seed, each in met.items():
             if isinstance(each, Met) and not each.cluster:
                 continue
-            # A node of an older release does not know the question, and may have a cluster.
+            # A node of an older release lacks the `cluster.meet` call, but may still be in a cluster.
             if isinstance(each, Met | UsageError):
                 try:
-                    # Only a node that knew the question knows the last two fields.
+                    # Only releases that have that call accept the last two fields.
                     more = [NEWEST, config.in_memory] if isinstance(each, Met) else []
                     request = [nonce, config.name, config.reachable_at, config.http, *more]
                     return await _ask_in(seed, store, transport, request)
@@ -103,7 +104,7 @@ async def join(
             else:
                 problems[seed] = each
         if met and all(isinstance(problems.get(seed), NotTrusted) for seed in met):
-            # Trying again would change no certificate.
+            # Retrying cannot fix a certificate.
             raise UsageError(f"cannot join: {'; '.join(map(str, problems.values()))}")
         if seeds.me is not None and _is_founder(seeds, met, config):
             return found(store, config)
@@ -114,7 +115,7 @@ async def join(
 async def _ask_in(
     seed: str, store: NodeStore, transport: Transport, request: list[Any]
 ) -> Membership:
-    """Ask the node at ``seed`` for an id."""
+    """Request a node id from the node at ``seed``, and store the resulting identity."""
     answer = await transport.call(seed, "cluster.join", request, 2 * ASK_SECONDS)
     cluster, node, name, peers = cast("tuple[str, int, str, list[list[Any]]]", answer)
     identity = Identity(cluster, NodeId(node), name)
@@ -129,7 +130,7 @@ async def _ask_in(
 
 
 def _is_founder(seeds: Seeds, met: Mapping[str, Met | RaftoralError], config: NodeConfig) -> bool:
-    """Go on with the founding by what the seeds say; tell whether this node founds now."""
+    """Update this node's promise from the seeds' responses, and return whether it should bootstrap now."""
     assert seeds.me is not None, "asked only of who may found"
     assert config.expect is not None
     said = [
@@ -147,7 +148,7 @@ def _is_founder(seeds: Seeds, met: Mapping[str, Met | RaftoralError], config: No
 
 
 def _missing(seeds: Seeds, problems: Mapping[str, RaftoralError], config: NodeConfig) -> str:
-    """Return what is missing for a start without data."""
+    """Describe what a node without data is still waiting for."""
     silent = "; ".join(map(str, problems.values()))
     if seeds.me is None:
         return (
@@ -164,7 +165,7 @@ def _missing(seeds: Seeds, problems: Mapping[str, RaftoralError], config: NodeCo
 
 
 async def check_same_cluster(identity: Identity, seeds: Seeds, config: NodeConfig) -> None:
-    """Refuse seeds of another cluster than the one that the data folder belongs to."""
+    """Raise `UsageError` if a seed belongs to a different cluster than the data folder does."""
     for seed, met in (await seeds.ask()).items():
         if isinstance(met, Met) and met.cluster not in ("", identity.cluster):
             raise UsageError(
@@ -175,7 +176,7 @@ async def check_same_cluster(identity: Identity, seeds: Seeds, config: NodeConfi
 
 
 def _kept(data: str | None, name: str) -> str:
-    """Return the word that is kept under a name beside the store; empty if there is none."""
+    """Return the contents of the file ``name`` in the data folder, or an empty string if there is none."""
     if data is None:
         return ""
     path = Path(data) / name
@@ -186,7 +187,7 @@ def _kept(data: str | None, name: str) -> str:
 
 
 def _keep(data: str | None, name: str, word: str) -> str:
-    """Keep a word beside the store, synced, before anything follows from it; return it."""
+    """Durably write ``word`` to the file ``name`` in the data folder, if there is a folder, and return it."""
     if data is None:
         return word
     path = Path(data) / name

@@ -1,7 +1,7 @@
-"""Reports the ids in this node's key file to group 0, and encrypts with a key that every node has.
+"""Report the ids in this node's key file to group 0, and encrypt with a key that every node has.
 
-The replicated rules are in `raftoral.machines.encryption_keys`. Until an upgrade from release 0.3 is finished nothing is
-reported, and the last key of the file encrypts.
+The replicated rules are in `raftoral.machines.encryption_keys`. Until an upgrade from release 0.3 is finished,
+nothing is reported and the last key in the file is used.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LOOK_EVERY_S: Final = 0.25
 
 
 class Keys:
-    """The keys of one node; all methods belong to the node's loop."""
+    """The encryption keys of one node. Call all methods in the node's loop."""
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
@@ -43,7 +43,7 @@ class Keys:
         self._is_due = False
 
     def use(self, codec: Codec, plain_cells: Collection[str]) -> None:
-        """Take this node's codec. A codec of the application chooses its own key."""
+        """Install this node's codec. For a `KeyRing` the cluster chooses the key; a custom codec chooses its own."""
         if type(codec) is KeyRing:
             self._ring = codec
             codec = _SharedRing(codec, self)
@@ -51,7 +51,7 @@ class Keys:
         self._routing.encryption.use(Sealer(codec, plain_cells, may_wait=may_wait))
 
     def choose(self, ring: KeyRing) -> bytes:
-        """Return the id of the key to encrypt with: the newest active one, preferably one that no node lacks."""
+        """Return the id of the key to encrypt with: the newest active key, preferring those that every node has."""
         ids = ring.ids()
         self._read()
         for allowed in (self._safe, self._active or ids):
@@ -64,7 +64,7 @@ class Keys:
         )
 
     def _read(self) -> None:
-        """Update what is known from group 0, if that has changed."""
+        """Reload the keys' state from group 0, if it has changed."""
         topology, applied = self._routing.topology, self._routing.applied(MANAGEMENT)
         if applied == self._applied:
             return
@@ -75,7 +75,7 @@ class Keys:
         self._reported = known.get(self._routing.node)
         self._is_due = bool(
             encryption_keys.due(topology, nodes)
-        )  # The node that lacked a key has left.
+        )  # True once the node that lacked a key has left.
 
     # -------------------------------------------------------------- reporting
     async def keep_reporting(self) -> None:
@@ -85,7 +85,7 @@ class Keys:
             await self.report()
 
     async def report(self) -> None:
-        """Report, if group 0 knows something else. `keep_reporting` retries a failure."""
+        """Report this node's keys if group 0's record is out of date. `keep_reporting` retries after a failure."""
         if news := self._news():
             try:
                 await self._routing.propose(MANAGEMENT, news.encode())
@@ -116,12 +116,12 @@ class Keys:
 
 
 class _SharedRing:
-    """The `Codec` of a key file whose key the cluster chooses."""
+    """A `Codec` that encrypts with the key of a `KeyRing` that the cluster has chosen."""
 
     def __init__(self, ring: KeyRing, chooser: Keys) -> None:
         self._ring, self._chooser = ring, chooser
         self._key = b""
-        """The key for this turn of the loop: choosing looks at the file."""
+        """The chosen key, cached for one loop iteration because choosing checks the file."""
 
     async def encode(self, data: bytes) -> bytes:
         """Return ``data`` encrypted."""

@@ -1,7 +1,7 @@
-"""Which peers are dead, as opposed to busy.
+"""Failure detection: distinguish dead peers from busy ones.
 
-Elections follow a short silence, because a wrong one is cheap. A takeover repeats activities and fails
-`at_most_once` steps, so it needs evidence: a refused connection, or a much longer silence.
+A short silence triggers an election, because a needless election is cheap. A takeover repeats activities and
+fails `at_most_once` steps, so it needs stronger evidence: a refused connection, or a much longer silence.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Liveness:
-    """One node's view of its peers; all methods belong to the node's loop."""
+    """One node's view of which peers are alive. Call all methods in the node's loop."""
 
     def __init__(self, node: NodeId, config: NodeConfig, host: Host) -> None:
         self._node = node
@@ -29,9 +29,10 @@ class Liveness:
         self._observed_at: float | None = None
 
     def observe(self, members: Collection[NodeId], voters: Collection[NodeId]) -> None:
-        """Add the time since the last call to the silence of the cluster's ``members``.
+        """Add the time since the last call to the measured silence of the cluster's ``members``.
 
-        Time in which this node was itself paused or isolated does not count: it says nothing about them.
+        Time during which this node was itself paused or isolated does not count, since it says nothing about the
+        peers.
         """
         now = asyncio.get_running_loop().time()
         passed = 0.0 if self._observed_at is None else now - self._observed_at
@@ -44,11 +45,11 @@ class Liveness:
             self._silent_s[node] = min(longer, self._host.heard(node))
 
     def responds(self, node: NodeId) -> bool:
-        """Return whether a node was heard within an election timeout."""
+        """Return whether a node was heard from within the last election timeout."""
         return node == self._node or self._host.heard(node) <= self._election_s
 
     def is_dead(self, node: NodeId) -> bool:
-        """Return whether the runs of a node may be taken from it."""
+        """Return whether a node is considered dead, so that its runs may be taken over."""
         if self.responds(node):
             return False
         silent_s = self._silent_s.setdefault(node, 0.0)

@@ -1,10 +1,13 @@
-"""Keeps this node's groups as group 0 says they should be, one small step at a time.
+"""Reconcile this node's groups with the desired state in group 0, one step at a time.
 
-Owns no state but what it has just seen. When something has changed, and each second, it compares what
-group 0 holds with what is: it opens the groups that this node belongs to and closes those that it has
-left, brings the groups that it leads to the members that they are meant to have (`members`), gives a
-group its slots, and hands over the runs of a member that is dead or is to leave. Each step is safe to
-repeat, so nothing here is remembered across a crash.
+After every change, and once per second, the manager compares the desired state with the actual one. It then:
+
+- opens the groups that this node belongs to, and closes those that it has left;
+- moves the groups that this node leads towards their desired membership (see `members`);
+- assigns those groups their slots;
+- reassigns the runs of members that are dead or leaving.
+
+Each step is idempotent, so the manager persists no state of its own.
 """
 
 from __future__ import annotations
@@ -42,30 +45,30 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.manager")
 
 LOOK_EVERY_TICKS: Final = 10
-"""A second: how soon all is looked at again if nothing has changed, for what is due by time."""
+"""One second: the interval between reconciliations if nothing has changed, for steps that depend on time."""
 
 RETAIN_LIMIT: Final = 100
-"""How many migrated runs one entry gives their retention; each takes about ten keys."""
+"""Maximum migrated runs whose retention one entry sets. Each run takes about ten keys."""
 
 FORGET_EVERY_TICKS: Final = 100
 """Ten seconds."""
 
 FORGET_LIMIT: Final = 1_000
-"""How many keys one entry removes, so that none takes long; a run of ten steps has about fifteen."""
+"""Maximum keys that one entry deletes, so that it applies quickly. A run of ten steps has about fifteen."""
 
 TAKE_OVER_LIMIT: Final = 1_000
-"""How many runs one entry takes over; a later tick sees what is left and takes more."""
+"""Maximum runs that one entry takes over. Later ticks take over the rest."""
 
 
 class Wiring(Protocol):
     """What the manager needs from the code that builds the node."""
 
     def open_group(self, group: GroupId) -> None:
-        """Drive a group that this node is to be a member of."""
+        """Start driving a group that this node should be a member of."""
         ...
 
     def close_group(self, group: GroupId) -> None:
-        """Stop driving a group, and remove what is stored of it."""
+        """Stop driving a group and delete its stored state."""
         ...
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
@@ -74,7 +77,7 @@ class Wiring(Protocol):
 
 
 class Manager:
-    """The periodic work of one node; `tick` is called in the node's loop."""
+    """The reconciliation loop of one node. Call `tick` in the node's loop."""
 
     def __init__(
         self,
@@ -87,7 +90,7 @@ class Manager:
         self._node = node
         self.incarnation = incarnation
         self.stopped = ""
-        """The last incarnation of this node that ended on purpose."""
+        """The last incarnation of this node that stopped cleanly."""
         self._config = config
         self._host = host
         self._wiring = wiring
@@ -96,21 +99,21 @@ class Manager:
         self._liveness = Liveness(node, config, host)
         self._leaving_since: dict[NodeId, float] = {}
         self._overdue: set[NodeId] = set()
-        """The nodes that leave the cluster and whose grace is over."""
+        """The leaving nodes whose grace period has expired."""
         self._to_republish: set[GroupId] = set()
         self._may_plan = False
-        """Whether every node can read that a loss is planned, and which incarnation it concerns."""
+        """Whether the cluster's format lets a takeover say that it is planned, and name the incarnation."""
         self._closed_since: dict[GroupId, float] = {}
         self.stops = False
-        """Whether this node is about to stop, so that its groups are to give it no runs."""
+        """Whether this node is stopping, so that its groups must not assign it runs."""
         self._ticks = 0
         self._signs: object = None
-        """What was to be seen at the last look; None if a member is to come or to go."""
+        """The observed state at the last reconciliation. None while any membership change is pending."""
         self._quiet_at: object = None
-        """How much had happened by the last look, on a node that is alone: only retention is due by time there."""
+        """Activity counters at the last reconciliation of a single-node cluster, where only retention needs time."""
 
     def tick(self) -> None:
-        """Compare what is with what should be, and start the next steps, if that can bring any."""
+        """Reconcile if anything has changed, or if a periodic check is due."""
         self._ticks += 1
         zero = self._host.groups[MANAGEMENT].raw.conf
         self._liveness.observe(zero.members(), zero.voters)
@@ -125,12 +128,12 @@ class Manager:
             self._quiet_at = changes if zero.members() == {self._node} else None
 
     def republish(self) -> None:
-        """Have the groups offer this node their parked runs again, and forget which code it lacked."""
+        """Make the groups offer this node their parked runs again, and forget which code it lacked."""
         self._to_republish = {*self._host.groups}
         self._signs = None
 
     def _see(self) -> object:
-        """Return what the next steps depend on, except time and members that are on their way."""
+        """Return the state that the next steps depend on, apart from time and pending membership changes."""
         groups = self._host.groups
         return (
             self.incarnation,
@@ -149,7 +152,7 @@ class Manager:
         present = list(management.nodes(topology))
         if not present:
             return
-        # A forgotten node still has to learn that, as long as it is in group 0.
+        # A forgotten node stays a peer while it is in group 0, so that it can learn of its removal.
         members = self._host.groups[MANAGEMENT].raw.conf.members()
         leavers = [each for each in management.gone(topology).values() if each.id in members]
         known = {each.id: each.address for each in (*present, *leavers)}
@@ -174,12 +177,12 @@ class Manager:
             if group in self._host.groups:
                 conf = self._host.groups[group].raw.conf
                 out = [*leaving, *moved_away(topology, group, desired[group], conf)]
-                # A learner that is to vote is not ready yet; one in memory is as ready as it gets.
+                # A learner awaiting promotion is not ready to own runs. A permanent one (in memory) is.
                 able = {*conf.voters, *({*conf.learners} - {*desired[group]})}
                 self._serve(group, management.cluster(topology), able, out)
 
     def _count_grace(self, topology: Reader, leaving: list[NodeId]) -> None:
-        """Every node counts, so that the grace does not start again with a new leader."""
+        """Track the grace periods. Every node does this, so that they do not restart with a new leader."""
         now = asyncio.get_running_loop().time()
         self._leaving_since = {node: self._leaving_since.get(node, now) for node in leaving}
         usual = millis_of(self._config.leave_grace)
@@ -190,25 +193,25 @@ class Manager:
         }
 
     def _tell_zone(self, present: list[management.Node]) -> None:
-        """Have group 0 know in which zone this node was started."""
+        """Record this node's configured zone in group 0, if it differs."""
         zone = self._config.zone
         if any(each.id == self._node and each.zone != zone for each in present):
             self._steps.propose(MANAGEMENT, "zone", SetZone(self._node, zone).encode())
 
     def _has_left(self, topology: Reader, group: GroupId) -> bool:
-        """Tell whether this node is out of a group in which it is not meant to be.
+        """Return whether group 0 records that this node has left a group that it no longer belongs in.
 
-        Nothing that it keeps of the group can be needed again: it votes only once group 0 was told
-        that it is in, and now it was told that it is out.
+        If so, its data for the group is never needed again: a node votes only after group 0 has recorded it as a
+        member, and group 0 has now recorded its removal.
         """
         told = management.placed(topology, group)
         return told is not None and self._node not in told[1]
 
     def _tell_closed(self, topology: Reader, group: GroupId) -> None:
-        """Say that the data of a group is gone, so that this node may come back to it.
+        """Report that this node has deleted a group's data, which allows it to rejoin that group.
 
-        Not at once: what was sent to or by this member before must not meet the one that comes back.
-        Peers hang up on each other before a message can be on its way for so long.
+        The report is delayed, so that messages to or from the old member cannot be confused with those of the
+        rejoined one. Peers disconnect before a message could be in flight for that long.
         """
         if self._node not in management.moved_out(topology, group):
             self._closed_since.pop(group, None)
@@ -227,7 +230,7 @@ class Manager:
         able: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
-        """Do what is due in a group; ``able`` are its members that can own runs."""
+        """Take the steps that are due in one execution group. ``able`` are its members that can own runs."""
         reader = self._host.groups[group].state
         known = runs.members(reader)
         if self.stops:
@@ -249,14 +252,14 @@ class Manager:
             self._forget(group)
 
     async def _republish(self, group: GroupId) -> None:
-        """Go down and up in one entry. A new incarnation would count the running attempts as lost."""
+        """Mark this node down and up again in one entry. A new incarnation would count running attempts as lost."""
         due = self._to_republish
         both = [TakeOver(self._node, [], 0), Publish(self._node, self.incarnation)]
         await self._host.propose(group, Many([each.encode() for each in both]).encode(), 2.0)
         due.discard(group)
 
     def _mark_as_down(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
-        """Have a group give this node no runs, which stops; alone it keeps them for its next start."""
+        """Stop a group from assigning runs to this stopping node. If no other member is up, it keeps its runs."""
         up = [node for node, (_, is_up) in known.items() if is_up]
         reader = self._host.groups[group].state
         untold = (
@@ -267,7 +270,7 @@ class Manager:
             self._steps.propose(group, "stops", command)
 
     def _give_up_inherited(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
-        """Give away the runs of an earlier incarnation: a member that is to leave never publishes a new one."""
+        """Hand over the runs of an earlier incarnation, since a leaving member never publishes a new one."""
         former = known.get(self._node, (self.incarnation,))[0]
         heirs = [node for node, (_, is_up) in known.items() if is_up and node != self._node]
         reader = self._host.groups[group].state
@@ -285,7 +288,7 @@ class Manager:
         *,
         planned: bool = False,
     ) -> bytes:
-        """Return a `TakeOver` from the incarnation that is known now: the `Publish` of the next may be in flight."""
+        """Encode a `TakeOver` that names the known incarnation, since a newer `Publish` may be in flight."""
         newer = (planned, known[node][0]) if self._may_plan else (False, "")
         return TakeOver(node, heirs, limit, *newer).encode()
 
@@ -296,22 +299,23 @@ class Manager:
         able: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
-        """Take the runs of members that are dead (`raftoral.runtime.cluster.liveness`), or are members no more.
+        """Take over the runs of members that are dead (see `liveness`) or have been removed.
 
-        A member that is to leave is down before it is gone: it gets nothing new, and hands over each run by
-        itself when that is idle, so that no attempt is thrown away. So does one that stops, and one that
-        published before it learned that it is a learner again. Only a node that leaves the cluster has a time limit.
+        A leaving member is first marked down. It is assigned no new runs, and hands over each run itself once
+        that run is idle, so that no attempt is wasted. The same goes for a stopping member, and for one that
+        published itself before it learned that it is a learner again. Only a node that is leaving the cluster has
+        a time limit.
         """
         responds, is_dead = self._liveness.responds, self._liveness.is_dead
         up = [node for node, (_, is_up) in known.items() if is_up]
         conf = self._host.groups[group].raw.conf
         alive = [node for node in up if node in able and responds(node)]
         if 2 * sum(map(responds, conf.voters)) <= len(conf.voters):
-            return  # Not a quorum: this node is the one that is cut off.
+            return  # No quorum responds, so this node is the one that is cut off.
         heirs = [node for node in alive if node not in leaving]
         reader = self._host.groups[group].state
         for node, (_, is_up) in known.items():
-            # One that was moved out may have said that it is up just before it heard of that.
+            # A removed member may have published itself as up just before it learned of its removal.
             is_out = node not in conf.voters and node not in conf.learners
             lost = is_dead(node) or (is_out and (is_up or node != self._node))
             if not lost and is_up and (node in leaving or node not in able):
@@ -325,10 +329,10 @@ class Manager:
                         node,
                     )
                 if is_up or (owns and heirs):
-                    # Without heirs its runs would be parked, also if a `Publish` is committed just before.
+                    # Without heirs, take no runs: they would be parked, even if a `Publish` commits just before.
                     limit = TAKE_OVER_LIMIT if heirs else 0
                     command = self._takeover(known, node, heirs, limit, planned=not lost)
-                    # A retry could take the runs of a node that responds again.
+                    # Do not retry: a retry could take the runs of a node that is responding again.
                     self._steps.propose_now(group, f"lost-{node}", command)
 
     def _forget(self, group: GroupId) -> None:
@@ -339,7 +343,7 @@ class Manager:
             command, limit = Retain(history, ids, RETAIN_LIMIT).encode(), RETAIN_LIMIT
 
         async def until_few() -> None:
-            """Repeat it while there is more than one entry takes."""
+            """Repeat the command until an entry does not reach its limit."""
             result = await self._host.propose(group, command, timeout=2.0)
             while result[0] == "ok" and result[1] >= limit:
                 result = await self._host.propose(group, command, timeout=2.0)
@@ -347,5 +351,5 @@ class Manager:
         self._steps.once(group, "forget", until_few)
 
     def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel the steps in flight."""
         self._steps.close()

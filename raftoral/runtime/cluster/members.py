@@ -1,21 +1,29 @@
-"""Who is in which group: brings in who is meant to be there, takes out who is not any more.
+"""Add and remove group members until each group matches its desired membership.
 
-Owns the steps by which nodes come into groups and leave them. Every tick, in each group that this
-node leads, it takes the next step that is due, as what group 0 holds and the group itself show it;
-so it does not matter who leads, or led before. The rules it keeps: one change of members at a time;
-a voter is added before one is removed, unless who is to be added does not answer; no change that
-the rest could not decide without a majority that answers now; no step in an execution group before
-group 0 knows its members. What a leader reads there is then at least as new as the last change, so it
-never undoes one that it has not heard of, and no node removes its data while it votes.
+On every tick, in each group that this node leads, `Members` takes the next step. It derives that step only from
+group 0 and the group itself, so it does not matter which node leads or led before.
 
-A node that is to leave goes in this order: it leads nothing, it owns nothing new and hands over what
-it owns (`raftoral.runtime.execution.executor`), it is taken out of the execution groups, it stops voting in
-group 0, it is forgotten, which it learns from the log of group 0 itself, and then that group goes on
-without it. A node in memory that is silent for a minute goes the same way by itself, where others have
-disks: it has lost what it knew, so it never comes back.
+Invariants:
 
-A node that is moved out of a group for balance (`raftoral.machines.planner`) goes the same way, but only
-once the node that takes its place votes.
+- Only one membership change is in progress per group.
+- A voter is added before one is removed, unless the node to be added does not respond.
+- A change is made only if a majority of the resulting voters is responding.
+- An execution group takes no step until group 0 has recorded its current members. What a leader reads there is
+  thus at least as new as the last change. So a leader never reverts a change that it has not seen, and no node
+  deletes its data while it is still a voter.
+
+A leaving node goes through these stages:
+
+1. It hands over leadership.
+2. It is assigned no new runs, and hands over those that it owns (see `raftoral.runtime.execution.executor`).
+3. It is removed from the execution groups.
+4. It is demoted to a learner in group 0.
+5. It is forgotten, which it learns from the log of group 0.
+6. It is removed from group 0.
+
+If other nodes have disks, an in-memory node that is silent for a minute is removed automatically in the same way.
+It has lost its state, so it will never return. A node that is moved out of a group for balance (see
+`raftoral.machines.planner`) leaves that group in the same way, but only once its replacement is a voter.
 """
 
 from __future__ import annotations
@@ -43,32 +51,32 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.manager")
 
 CAUGHT_UP_ENTRIES: Final = 64
-"""How near the leader's commit index a learner must be before it votes."""
+"""How close to the leader's commit index a learner must be before it is promoted."""
 
 GIVEN_UP_S: Final = 10.0
-"""How long a node must be silent until nothing waits for it to come into a group."""
+"""Silence after which a group stops waiting for a node to become a voter."""
 
 HEARD_WITHIN_S: Final = 600.0
-"""How long a silent node keeps its share of places: a restart moves nothing."""
+"""How long a silent node keeps its share of the replicas, so that a restart causes no rebalancing."""
 
 LEADS_FIRST_S: Final = 2.0
-"""How long a node leads a group before it hands over for balance."""
+"""Minimum time as a group's leader before handing over for balance."""
 
 HANDS_BACK_EVERY_S: Final = 60.0
-"""A leader that gets a group back lets this pass first: the other one may have had a reason."""
+"""Minimum time between such handovers of one group: the other node may have had a reason to hand it back."""
 
 PLAN_EVERY_S: Final = 1.0
-"""How long the planner rests when there was nothing to move."""
+"""How long the planner pauses after finding nothing to move."""
 
 MEMORY_LOST_S: Final = 60.0
-"""How long a node in memory is waited for. It may only be cut off, or its machine may sleep."""
+"""How long to wait for a silent in-memory node. It may only be partitioned, or its machine suspended."""
 
 FAREWELL_S: Final = 5.0
-"""How long a forgotten node may take to learn it before group 0 goes on without it."""
+"""How long a forgotten node has to learn of its removal before it is removed from group 0."""
 
 
 class Members:
-    """The membership of the groups that one node leads."""
+    """Reconciles the membership of the groups that this node leads."""
 
     def __init__(
         self, node: NodeId, config: NodeConfig, host: Host, steps: BackgroundTasks
@@ -83,9 +91,9 @@ class Members:
         self._gave_at: dict[GroupId, float] = {}
         self._plan_at = 0.0
         self.at_rest = False
-        """Whether all nodes were in the groups that they are meant to be in when `tick` looked."""
+        """Whether every group had its desired members at the last `tick`."""
         self._changed: dict[GroupId, tuple[list[NodeId], Index]] = {}
-        """The members of each group that were seen last, and the index at which they were first."""
+        """Each group's last observed members, and the applied index at which they were first observed."""
 
     def tick(self, topology: Reader) -> None:
         """Take the next step in each group that this node leads."""
@@ -115,7 +123,7 @@ class Members:
     def _is_settled(
         self, topology: Reader, meant: dict[GroupId, list[NodeId]], voters: list[NodeId]
     ) -> bool:
-        """Tell whether nobody comes into a group or leaves one."""
+        """Return whether no node is joining or leaving any group."""
         conf = self._host.groups[MANAGEMENT].raw.conf
         return (
             sorted(conf.voters) == voters
@@ -129,17 +137,17 @@ class Members:
     def _step(
         self, topology: Reader, group: GroupId, voters: list[NodeId], learners: list[NodeId]
     ) -> None:
-        """Take one step from the members of now towards ``voters`` and ``learners``."""
+        """Take one step from the current members towards ``voters`` and ``learners``."""
         status = self._host.groups[group].raw.status()
         present = status.conf.members()
         for node in (*voters, *learners):
             if node not in present:
                 self._steps.change(group, ConfChange(((ConfOp.ADD_LEARNER, node),)))
                 return
-        # Whoever else is there and not meant to be may have come after what this node knows.
+        # Remove only known leavers: any other unexpected member may be newer than our copy of group 0.
         unwanted = [each for each in sorted(present) if _leaves(topology, each)]
         if group == MANAGEMENT:
-            # One that asked to join and was removed before it was a member has to be forgotten too.
+            # A node that was removed after requesting to join, but before it was added, must be forgotten too.
             unwanted += [each for each in management.leaving(topology) if each not in present]
         else:
             unwanted += moved_away(topology, group, voters, status.conf)
@@ -150,7 +158,7 @@ class Members:
             return
         late = [each for each in voters if each not in status.conf.voters]
         if group != MANAGEMENT and len(voters) < management.size_kept(topology, group):
-            # One of these takes the free place, at the latest when it has removed what it had.
+            # One of these nodes will fill the vacancy, at the latest after deleting its old data.
             late += [each for each in management.may_vote(topology) if each not in voters]
         if any(self._silent_s(each) < GIVEN_UP_S for each in late):
             return
@@ -162,11 +170,11 @@ class Members:
                 return
 
     def _promote(self, group: GroupId, status: Status, voters: list[NodeId]) -> bool:
-        """Let a learner that has caught up vote; tell whether there was one."""
+        """Promote a learner that has caught up, and return whether there was one."""
         for node in voters:
             progress = status.progress.get(node)
             if node not in status.conf.learners or progress is None or not progress.match:
-                continue  # It has never answered: somebody who asked to join and did not come.
+                continue  # It has never responded: it requested to join but did not show up.
             caught_up = progress.match + CAUGHT_UP_ENTRIES >= status.commit
             if caught_up and self._answers(node) and self._decide({*status.conf.voters, node}):
                 self._steps.change(group, ConfChange(((ConfOp.ADD_VOTER, node),)))
@@ -176,15 +184,15 @@ class Members:
     def _way_out(
         self, topology: Reader, group: GroupId, status: Status, node: NodeId
     ) -> ConfOp | None:
-        """Return the change that brings a node nearer to its end in the group; None for not yet."""
+        """Return the next change towards removing a node from a group, or None if it must wait."""
         if group != MANAGEMENT:
             reader = self._host.groups[group].state
-            # While it is up, a start in flight may give it a run, whose attempt it could not settle.
+            # While it is up, a start in flight may assign it a run, whose attempt it could not settle.
             may_get_runs = node in runs.members_up(reader) and self._answers(node)
             return None if may_get_runs or any(runs.owned_ids(reader, node)) else ConfOp.REMOVE
         if management.is_gone(topology, node):
             waited = self._now() - self._gone_since.setdefault(node, self._now())
-            # It stops once it has applied that it is gone. Until then its log must go on.
+            # It stops once it has applied its own removal. Keep replicating to it until then.
             return None if self._answers(node) and waited < FAREWELL_S else ConfOp.REMOVE
         if management.is_placed(topology, node):
             return None
@@ -194,7 +202,7 @@ class Members:
         return None
 
     def _hand_over(self, group: GroupId, status: Status, voters: list[NodeId]) -> None:
-        """Let another voter lead a group that this node is to leave."""
+        """Transfer leadership of a group that this node is leaving to another voter."""
         heirs = [
             (progress.match, node)
             for node, progress in status.progress.items()
@@ -204,13 +212,13 @@ class Members:
             and self._host.can_lead(node)
         ]
         if not heirs:
-            # Nobody can lead yet, so whoever is to come in has to come in first.
+            # No other node can lead yet, so promote an incoming member first.
             self._promote(group, status, voters)
         elif status.transferee == NOBODY:
             self._host.transfer_leadership(group, max(heirs)[1])
 
     def _spread_leaders(self, group: GroupId, members: list[NodeId], wanted: NodeId) -> None:
-        """Hand a group at rest to the member that is to lead it, if that one can at once."""
+        """Hand a stable group over to its preferred leader, if that node can take over immediately."""
         now = self._now()
         if (
             wanted == self._node
@@ -228,27 +236,26 @@ class Members:
             self._host.transfer_leadership(group, wanted)
 
     def _has_right_clock(self, node: NodeId) -> bool:
-        """Tell whether a peer's clock lets it lead: near enough to the median of all."""
+        """Return whether a peer's clock is close enough to the median for it to lead."""
         ahead = self._host.clock_offsets().get(node)
         median = self._host.peer_clocks.off_by()
         return ahead is not None and abs(ahead - median) <= self._host.config.clock_off_max_ms
 
     def _can_spare(self, status: Status, node: NodeId) -> bool:
-        """Tell whether a majority answers, of the voters of now and of those without ``node``."""
+        """Return whether a majority of the voters responds, both with and without ``node``."""
         rest = {*status.conf.voters} - {node}
         return bool(rest) and self._decide(rest) and self._decide({*status.conf.voters})
 
     def _decide(self, voters: Collection[NodeId]) -> bool:
         return 2 * sum(map(self._answers, voters)) > len(voters)
 
-    # -------------------------------------------------------------- what group 0 is told
+    # -------------------------------------------------------------- reports to group 0
     def _is_known(self, topology: Reader, group: GroupId) -> bool:
-        """Return whether group 0 knows who is in an execution group; if not, tell it.
+        """Return whether group 0 has recorded an execution group's current members. If not, report them.
 
-        It is told once a majority of the group knows.
-
-        Who reads there that it is out stops. Before that majority knows it, an election without
-        this leader is still one among the members of before, and may need the vote of who is out.
+        The report waits until a majority of the group has committed the change, because a node that sees its
+        removal in group 0 closes the group. Until then, an election without this leader would still use the old
+        configuration, and might need the removed node's vote.
         """
         members = self._host.groups[group]
         present = sorted(members.raw.conf.members())
@@ -276,7 +283,7 @@ class Members:
             self._steps.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
 
     def _fill_groups(self, topology: Reader) -> None:
-        """Give free places in groups to nodes that came, or came back, later."""
+        """Fill vacancies in groups with nodes that joined or returned later."""
         meant = management.groups(topology)
         if min(map(len, meant.values()), default=0) >= management.replicas(topology):
             return
@@ -285,7 +292,7 @@ class Members:
             self._steps.propose(MANAGEMENT, "fill", FillGroups(living).encode())
 
     def _move(self, topology: Reader) -> None:
-        """Have a node give one of its places to another one that has fewer."""
+        """Propose moving one replica to a node that has fewer."""
         if self._now() < self._plan_at:
             return
         heard = self.heard_lately(topology)
@@ -296,14 +303,14 @@ class Members:
             self._steps.propose(MANAGEMENT, "move", plan.move.encode())
 
     def heard_lately(self, topology: Reader) -> list[NodeId]:
-        """Return the nodes that have a share of the places: silent for ten minutes at most."""
+        """Return the nodes that are due a share of the replicas: those silent for at most ten minutes."""
         nodes = management.staying(topology)
         return [each for each in nodes if self._silent_s(each) < HEARD_WITHIN_S]
 
     def _remove_lost(self, topology: Reader) -> None:
-        """Remove a node that was silent for too long, if others can take over.
+        """Remove a node that has been silent for too long, if other nodes can replace it.
 
-        One with a vote only if that is wished.
+        A node that may vote is removed only if ``remove_lost_after`` is set.
         """
         if management.leaving(topology):
             return
@@ -325,15 +332,15 @@ class Members:
                 self._steps.propose(MANAGEMENT, "lost", RemoveNode(node, living).encode())
                 return
 
-    # -------------------------------------------------------------- who is there
+    # -------------------------------------------------------------- liveness
     def _answers(self, node: NodeId) -> bool:
         return node == self._node or self._host.heard(node) <= self._config.election_timeout_s
 
     def _silent_s(self, node: NodeId) -> float:
-        """Return for how many seconds a node was not heard; at most since this node runs."""
+        """Return the seconds since a node was last heard from, but at most this node's uptime."""
         if node == self._node:
             return 0.0
-        # Just started, this node has heard nobody, which says nothing about them.
+        # A node that has just started has heard from no peer, which says nothing about them.
         return min(self._host.heard(node), self._now() - self._began)
 
     def _leads_for_s(self, group: GroupId) -> float:
@@ -347,10 +354,10 @@ class Members:
 def moved_away(
     topology: Reader, group: GroupId, meant: list[NodeId], conf: ConfState
 ) -> list[NodeId]:
-    """Return the members of a group that have given up their place and can go now.
+    """Return the members that were moved out of a group and can now be removed.
 
-    Each stays until all who are meant to be there vote, so that no move costs a group a voter. Group 0
-    must know that it is there: else it may have come after what is known here.
+    They stay until all desired members are voters, so that a move never costs the group a voter. Only members
+    that group 0 has recorded are returned: any other may be newer than our copy of group 0.
     """
     told = management.placed(topology, group)
     stays = [*meant, *management.learners(topology).get(group, ())]

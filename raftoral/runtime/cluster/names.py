@@ -1,9 +1,9 @@
-"""Which node has which id, for a transport that checks certificates.
+"""Map node ids to names, for a transport that checks certificates.
 
-Owns what this node has learned beside its own copy of group 0. That copy decides; but a new member
-has none yet, and one that was away for long may be called by a leader that joined meanwhile, and
-only that leader's appends could inform it. So the names that came with the answer to the join, and
-the names that trusted peers give when asked, count too, for ids that group 0 does not know here.
+The local replica of group 0 is authoritative, but not always sufficient. A new member has no replica yet. A node
+that was down for a long time may be dialled by a leader that joined since, and only that leader's appends could
+update it. So for ids that the replica lacks, this module also uses the names from the join response and names
+fetched from trusted peers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ASK_SECONDS: Final = 1.0
 
 
 class Names:
-    """Answers the transport's `name_of`, and asks peers when it cannot."""
+    """Implements the transport's `name_of`, and queries peers about unknown ids."""
 
     def __init__(self, host: Host, transport: Network, learned: dict[NodeId, str]) -> None:
         self._host = host
@@ -40,18 +40,18 @@ class Names:
         transport.serve(METHOD, self._tell)
 
     def name_of(self, node: NodeId) -> str | None:
-        """Return the name of the node with this id; None if it is not known here."""
+        """Return the name of the node with this id, or None if it is unknown."""
         state = self._host.groups[MANAGEMENT].state
         known = management.node(state, node) or management.gone(state).get(node)
         return known.name if known is not None else self._learned.get(node)
 
     def close(self) -> None:
-        """Stop asking."""
+        """Cancel the query in flight."""
         if self._asking is not None:
             self._asking.cancel()
 
     def _ask(self, node: NodeId) -> None:
-        """Ask the peers which node has an id; the transport learns it once a peer knows."""
+        """Start querying the peers for the name of ``node``, unless a query is already in flight."""
         if self._asking is None or self._asking.done():
             self._asking = asyncio.get_running_loop().create_task(self._ask_peers(node))
 

@@ -1,9 +1,11 @@
-"""What each node tells of itself: the room on its disk, until when its certificate holds, and that it stops.
+"""Exchange each node's disk space, certificate expiry and shutdown state, and handle full disks.
 
-Owns what follows from full disks. A group takes no new work once the disks of a majority cannot hold more, so that
-running work can still end. Before they are full, the group writes nothing more until there is room again: no
-node stops, and all goes on by itself. Only a node whose groups can go on without it makes way: it hands over what it
-leads, and stops while there is room for a clean end.
+A group accepts no new work once it has no majority with enough disk space, so that work in progress can still
+finish. Before the disks are completely full, the group stops writing. No node stops, and the group resumes
+automatically when space is freed.
+
+A node stops only if its groups can continue without it. It then hands over leadership and shuts down while there
+is still space to do so cleanly.
 """
 
 from __future__ import annotations
@@ -23,20 +25,20 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 HAND_OVERS_MAX: Final = 8
-"""So often, four times a second, a node without room tries to hand over what it leads, before it stops."""
+"""Handover attempts, four per second, that a node without disk space makes before it stops."""
 
 NEWS_SHARE: Final = 0.05
-"""Peers learn how much is free when that has changed by this share."""
+"""Free space is reported to peers when it has changed by this fraction."""
 
 
 RESTARTS_WITHIN_S: Final = 60.0
-"""How long nobody is warned of a node that was told to stop."""
+"""How long warnings are suppressed for a node that was stopped on purpose."""
 
 
 class Condition(NamedTuple):
-    """One node and its machine. The certificates end at milliseconds since 1970; 0 for none.
+    """The report of one node. Certificate expiry times are in milliseconds since 1970, or 0 without TLS.
 
-    ``stops`` says that it was told to stop, so that its silence is no failure.
+    ``stops`` means that the node is being stopped on purpose, so its silence is not a failure.
     """
 
     room: DiskSpace = DiskSpace()
@@ -46,13 +48,13 @@ class Condition(NamedTuple):
 
 
 class NodeReports:
-    """The condition of each node, as far as this one knows; all methods belong to the node's loop."""
+    """The latest known condition of each node. Call all methods in the node's loop."""
 
     def __init__(self, routing: Routing, host: Host, look: Callable[[], Condition]) -> None:
-        """``look`` returns what this node's machine is like now."""
+        """``look`` measures this node's current condition."""
         self.known: dict[NodeId, Condition] = {}
         self.short: dict[GroupId, Level] = {}
-        """The groups here and elsewhere that take no new work (`Level.FULL`) or write nothing (`LAST`)."""
+        """The groups, local or remote, that accept no new work (`Level.FULL`) or write nothing (`Level.LAST`)."""
         self._routing = routing
         self._host = host
         self._look = look
@@ -66,9 +68,9 @@ class NodeReports:
         routing.check_room = self.check_room
 
     def tick(self) -> None:
-        """Look at this machine, tell the peers what is new, and see which groups have no room.
+        """Measure this node's condition, report changes to the peers, and update which groups lack space.
 
-        Raises `StorageFailed` once this node has made way for others with more room.
+        Raises `StorageFailed` once this node has stepped aside for nodes with more disk space.
         """
         if self._end is not None:
             raise self._end
@@ -83,7 +85,7 @@ class NodeReports:
             self._begin(self._make_way(own))
 
     def _look_here(self) -> Condition:
-        """Look at this machine, and judge the groups anew at once if its level has changed."""
+        """Measure this node's condition, and update the groups' levels immediately if its own has changed."""
         before, own = self._room(self._host.node), self._look()
         self.known[self._host.node] = own
         if own.room.level != before.level:
@@ -96,25 +98,25 @@ class NodeReports:
         task.add_done_callback(self._tasks.discard)
 
     def peer_lost(self, node: NodeId) -> None:
-        """Tell it all again when it is back: it may have started anew."""
+        """Resend our report when the peer reconnects, since it may have restarted."""
         self._told.pop(node, None)
 
     def has_stopped(self, node: NodeId) -> bool:
-        """Return whether a node was told to stop, and may just be restarted."""
+        """Return whether a node was recently stopped on purpose, and may just be restarting."""
         return self.known.get(node, Condition()).stops and (
             self._host.heard(node) < RESTARTS_WITHIN_S
         )
 
     def close(self) -> None:
-        """Stop telling the peers."""
+        """Cancel the reports in flight."""
         for task in self._tasks:
             task.cancel()
 
     def check_room(self, group: GroupId) -> None:
-        """Raise `DiskFull` if a group takes no new work now."""
+        """Raise `DiskFull` if a group accepts no new work."""
         if not self._has_looked:
-            # A small disk may be full before the next tick. The requests of one turn share a look,
-            # since none of them is written before the next turn.
+            # A small disk may fill up before the next tick. The requests of one loop iteration share a
+            # measurement, since none of them is written before the next iteration.
             self._look_here()
             self._has_looked = True
             asyncio.get_running_loop().call_soon(setattr, self, "_has_looked", False)
@@ -131,11 +133,11 @@ class NodeReports:
 
     # -------------------------------------------------------------- between nodes
     async def _tell(self, node: NodeId, own: Condition) -> bool:
-        """Tell a peer, and learn from its answer how it is there; return whether it answered."""
+        """Exchange conditions with a peer, and return whether it responded."""
         try:
             self._learn(node, await self._routing.call(node, "node.condition", _plain(own)))
         except UsageError:
-            pass  # It has an older release, which does not know the question.
+            pass  # The peer runs an older release, which lacks this call.
         except RaftoralError:
             self._told.pop(node, None)
             return False
@@ -148,15 +150,15 @@ class NodeReports:
     def _learn(self, node: NodeId, told: Value) -> None:
         match told:
             case [int(free), int(size), int(certificate), int(authority), *more]:
-                stops = more[:1] == [True]  # An older release does not say it.
+                stops = more[:1] == [True]  # Older releases omit this field.
                 self.known[node] = Condition(DiskSpace(free, size), certificate, authority, stops)
                 self._judge()
             case _:
                 raise UsageError("the condition of a node is numbers")
 
-    # -------------------------------------------------------------- what follows
+    # -------------------------------------------------------------- full disks
     def _judge(self) -> None:
-        """Work out anew which groups have no room."""
+        """Recompute which groups lack disk space."""
         self.short = {}
         if all(each.room.level < Level.FULL for each in self.known.values()):
             return
@@ -171,7 +173,7 @@ class NodeReports:
         return [*(self._host.members_of(group) if here is None else here.raw.conf.voters)]
 
     def _level(self, group: GroupId, there: Collection[NodeId]) -> Level | None:
-        """Return the level of a group if only its voters in ``there`` answer."""
+        """Return a group's level, assuming that only its voters in ``there`` respond."""
         voters = self._voters(group)
         return group_level(len(voters), [self._room(n).level for n in voters if n in there])
 
@@ -179,10 +181,10 @@ class NodeReports:
         return self.known.get(node, Condition()).room
 
     async def _make_way(self, own: Condition) -> None:
-        """Stop this node in good order, if each of its groups has a majority with room without it.
+        """Stop this node cleanly, if each of its groups has a majority with enough space without it.
 
-        Each peer is told first, and answers how much room it has now. So of two nodes whose disks get full at once,
-        one knows it of the other, and they do not both count on each other.
+        It first exchanges conditions with every peer. So if the disks of two nodes fill up simultaneously, at
+        least one of them learns of the other, and they do not both rely on each other.
         """
         try:
             peers = list(self._routing.peers())

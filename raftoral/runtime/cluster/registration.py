@@ -1,7 +1,6 @@
-"""The last step of a start: group 0 knows this node as it is now, and what it can run.
+"""The last step of startup: register this node's current addresses and its workflows in group 0.
 
-Owns what a node proposes to group 0 about itself. Everything is asked for until it is answered, however
-long that takes.
+Every request is retried until there is a response, however long that takes.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ PAUSE_SECONDS: Final = 0.05
 
 
 async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -> None:
-    """Wait until group 0 knows this node; ``groups`` counts the execution groups that it has.
+    """Wait until group 0 has an up-to-date record of this node. ``groups`` is its number of execution groups.
 
-    Raises `UsageError` for what group 0 refuses.
+    Raises `UsageError` if group 0 refuses a command.
     """
     if me.node == FOUNDER:
-        # A founder may have been stopped before its first commands were committed. Later it has
-        # given some of its groups away, so their number says nothing any more.
+        # A founder may have been stopped before its first commands were committed. Later on it hands some of its
+        # groups to other nodes, so ``groups`` is meaningful only until the cluster is formed.
         if management.cluster(host.groups[MANAGEMENT].state) is None:
             await _insist(
                 host, FormCluster(me.cluster, groups, NEWEST, config.replicas or REPLICAS)
@@ -60,15 +59,15 @@ async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -
 
 
 def _founding(me: Identity, config: NodeConfig) -> AddNode:
-    nonce = me.cluster.removesuffix(MIGRATED)  # The one that it has always had.
+    nonce = me.cluster.removesuffix(MIGRATED)  # A migrated founder keeps its original nonce.
     return AddNode(nonce, me.name, config.reachable_at, config.http, in_memory=config.in_memory)
 
 
 async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> None:
-    """Wait until ``expect`` nodes are in the cluster, and as many vote in each group here, or all its replicas.
+    """Wait until the cluster has ``expect`` nodes and each local group has as many voters, or all its replicas.
 
-    A founder begins alone. What it acknowledged before would be on its disk only. Other voters are not
-    waited for: one that joined and died at once would hold up all who join later.
+    A founder starts alone, so anything that it acknowledged earlier would exist only on its disk. Further voters
+    are not awaited: one that joined and died immediately would block all nodes that join later.
     """
     while True:
         zero = host.groups[MANAGEMENT]
@@ -91,7 +90,10 @@ async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> N
 
 
 async def deploy_all(definitions: Iterable[Definition], deploying: DefinitionService) -> list[str]:
-    """Deploy the application's Python workflows; return what is refused, whose runs are not owned."""
+    """Deploy the application's Python workflows, and return the error messages of those that are refused.
+
+    This node does not own runs of a refused workflow.
+    """
     refused = []
     for definition in definitions:
         try:

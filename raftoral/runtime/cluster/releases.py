@@ -1,9 +1,12 @@
-"""Which release each node runs, and the step to the next format once all can read it.
+"""Rolling upgrades: track each node's release, and switch to a new format once all nodes can read it.
 
-A cluster is upgraded node by node, and goes on meanwhile. Until the upgrade is ended, nodes write only what the
-previous release reads too, so each of them can also go back. The rule it keeps: no node writes a format before
-every node has stored that it will never run a release again that cannot read it. Nodes tell each other their
-releases by calls and not by group 0, since an older node could not read that there.
+A cluster keeps running while it is upgraded node by node. Until the upgrade is finished, nodes write only what
+the previous release can read too, so each of them can be rolled back.
+
+Invariant: no node writes a format until every node has durably locked out the releases that cannot read it.
+
+Nodes exchange their releases through calls rather than through group 0, because an older node could not read such
+log entries.
 """
 
 from __future__ import annotations
@@ -35,15 +38,15 @@ class Release(NamedTuple):
 
 THIS: Final = Release(__version__, NEWEST)
 FIRST: Final = Release(f"before {RELEASES[2]}", OLDEST)
-"""That of a node that does not know the question."""
+"""The release of a node that lacks the ``release.tell`` call."""
 
 
 class Releases:
-    """The releases of all nodes, as this one has heard of them."""
+    """Tracks the releases of all nodes, and finishes upgrades."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self.known = {routing.node: THIS}
-        """Each node's release; that of a silent one as it was last heard."""
+        """The last known release of each node."""
         self._routing = routing
         self._host = host
         self._asked: dict[NodeId, asyncio.Task[None]] = {}
@@ -52,30 +55,30 @@ class Releases:
         routing.serve("release.use", self._use)
 
     def tick(self) -> None:
-        """Ask nodes that have connected; raise `ReleaseTooOld` if this one cannot read the cluster's format."""
+        """Query newly connected nodes. Raises `ReleaseTooOld` if this node cannot read the cluster's format."""
         now = management.cluster_format(self._routing.topology)
         if now > NEWEST:
             raise ReleaseTooOld(f"the cluster writes format {now}, and this release reads {NEWEST}")
         self._host.use_format(now)
         self._host.sleep.with_peers = supports(now, "idle_frames")
         if now == NEWEST:
-            self._host.refusal = None  # Nothing that this release writes is newer.
+            self._host.refusal = None  # This release writes nothing newer, so skip the check.
         for node in management.nodes(self._routing.topology):
             if node.id not in self._asked and self._routing.is_connected(node.id):
                 self._asked[node.id] = asyncio.get_running_loop().create_task(self._ask(node.id))
 
     def peer_lost(self, node: NodeId) -> None:
-        """It may come back with another release."""
+        """Query the peer again when it reconnects, since it may run a different release."""
         if (task := self._asked.pop(node, None)) is not None:
             task.cancel()
 
     def close(self) -> None:
-        """Stop asking."""
+        """Cancel the queries in flight."""
         for task in self._asked.values():
             task.cancel()
 
     def too_old(self, error: ReleaseTooOld) -> ReleaseTooOld:
-        """Return why this node stopped, with what to do about it."""
+        """Return ``error`` extended with advice on which release to install."""
         other = max(self.known.values(), key=lambda release: release.format)
         wanted = (
             f"release {other.name}" if other.format > NEWEST else "the release of the other nodes"
@@ -86,9 +89,9 @@ class Releases:
 
     # -------------------------------------------------------------- the upgrade
     def pending(self, answering: Container[NodeId] | None = None) -> str:
-        """Return what is left to do until the cluster writes the newest format of its nodes; else nothing.
+        """Describe what remains to be done to finish the upgrade, or return an empty string.
 
-        Only nodes in ``answering`` count as upgraded, if that is given.
+        If ``answering`` is given, only the nodes in it count as upgraded.
         """
         topology = self._routing.topology
         now, wanted = management.cluster_format(topology), self._wanted()
@@ -112,9 +115,9 @@ class Releases:
         )
 
     async def finish(self) -> None:
-        """Let the cluster write the newest format from now on; again it changes nothing.
+        """Switch the cluster to the newest format. Idempotent.
 
-        Raises `UsageError` with what to do first unless all nodes answer and can read it.
+        Raises `UsageError`, saying what to do first, unless all nodes respond and can read that format.
         """
         await self._routing.barrier(MANAGEMENT)
         topology = self._routing.topology
@@ -127,14 +130,14 @@ class Releases:
             raise UsageError(
                 self.pending([n for n, answer in zip(nodes, answers, strict=True) if answer])
             )
-        # From here on no node can go back, though the format may still fail to come.
+        # From here on the nodes cannot be rolled back, even if switching the format then fails.
         for node in nodes:
             await self._routing.call(node, "release.use", [wanted])
         command = UseFormat(wanted, RELEASES[wanted], nodes)
         await self._routing.propose(MANAGEMENT, command.encode())
 
     def _wanted(self) -> int:
-        # Also this one, which group 0 may not know yet.
+        # Include this node, which group 0 may not have recorded yet.
         nodes = {
             self._routing.node,
             *(each.id for each in management.nodes(self._routing.topology)),
@@ -145,11 +148,11 @@ class Releases:
         return max(self.known.values(), key=lambda release: release.format).name
 
     def _refusal(self, command: bytes) -> RaftoralError | None:
-        """Return why a command cannot be proposed while some nodes could not read it."""
+        """Return the error for a command that needs a newer format than the cluster uses, or None."""
         try:
             needed = needed_format(command)
         except RaftoralError:
-            return None  # The machine refuses it, and says why.
+            return None  # The state machine will refuse it, with a reason.
         if needed <= management.cluster_format(self._routing.topology):
             return None
         return Unavailable(upgrade_required(needed))
@@ -160,7 +163,7 @@ class Releases:
             self._asked.pop(node, None)
 
     async def _heard(self, node: NodeId) -> bool:
-        """Ask a node for its release; tell whether it answered."""
+        """Fetch a node's release, and return whether it responded."""
         try:
             match await self._routing.call(node, "release.tell", []):
                 case [str(name), int(number)]:

@@ -1,9 +1,8 @@
-"""Asks for the removal of a node, if the cluster can spare it.
+"""Check that the cluster can spare a node, and request its removal.
 
-Owns the check before a removal, not the removal itself: the leaders of the groups do that
-(`raftoral.runtime.cluster.members`), now or later. The rule it keeps: a removal is refused, with what to
-do first, if it would leave a group without a majority that answers, or if a group has none today, which
-it needs to let the node go.
+The leaders of the groups carry out the removal asynchronously (see `raftoral.runtime.cluster.members`). A request
+is refused, with advice, if it would leave a group without a responding majority. It is also refused if a group
+has no such majority now, since the group needs one to remove the node.
 """
 
 from __future__ import annotations
@@ -26,17 +25,19 @@ if TYPE_CHECKING:
 
 
 class Removal:
-    """What one node is asked to have removed."""
+    """Handles requests to remove a node."""
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
 
     async def ask(self, who: int | str, grace: timedelta | None = None) -> NodeId | None:
-        """Have group 0 note that a node is to leave; return its id, None once it has left.
+        """Mark a node as leaving in group 0. Return its id, or None if it has already left.
 
-        Asked again it changes nothing but the ``grace`` of its attempts. Raises `UnknownNode` if there is no such node, `UsageError`
-        if it is the last one, or if a group has no majority or would lose it; `Unavailable` if group 0
-        cannot decide now.
+        Repeating the request changes only the ``grace`` period for the node's attempts. Raises:
+
+        - `UnknownNode` if there is no such node.
+        - `UsageError` if it is the last node, or if a group has no majority or would lose it.
+        - `Unavailable` if group 0 cannot commit now.
         """
         topology, living = self._routing.topology, self._living()
         try:
@@ -63,14 +64,14 @@ class Removal:
 
 
 def find(topology: Reader, who: int | str) -> NodeId:
-    """Return the id of a node that is or was in the cluster, by id (also as text) or name."""
+    """Return the id of a current or former node, given its name or its id (as an int or a string)."""
     present = {each.id: each.name for each in management.nodes(topology)}
     known = {each.id: each.name for each in management.gone(topology).values()} | present
     number = int(who) if isinstance(who, int) or (who.isascii() and who.isdecimal()) else 0
     if number in known:
         return NodeId(number)
     for names in (present, known):
-        # The newest first: one that lost its disk came back under its name.
+        # Newest first: a node that lost its disk rejoins under the same name.
         for node, name in reversed(names.items()):
             if name == who:
                 return node
@@ -84,9 +85,9 @@ def check_rest(
     living: Collection[NodeId],
     today: Mapping[GroupId, Collection[NodeId]],
 ) -> None:
-    """Raise `UsageError` if a group that has the node cannot let it go, or could not decide without it.
+    """Raise `UsageError` if one of the node's groups has no quorum to remove it, or would have none afterwards.
 
-    ``today`` are the voters of the execution groups as they are now.
+    ``today`` maps each execution group to its current voters.
     """
     for group, voters in today.items():
         told = management.placed(topology, group)
@@ -99,7 +100,7 @@ def check_rest(
                 "recover --help`"
             )
     if node not in management.staying(topology):
-        return  # That was checked when it was asked first.
+        return  # It is already leaving, so the rest was checked by the first request.
     before = management.groups(topology)
     for group, rest in management.after_removal(topology, node, living).items():
         if group != MANAGEMENT and node not in before[group]:
@@ -114,7 +115,7 @@ def check_rest(
 
 
 def _undecided(voters: Collection[NodeId], living: Collection[NodeId]) -> str:
-    """Return why group 0 decides nothing now, and what to do about it."""
+    """Explain why group 0 cannot commit, and what to do about it."""
     silent = sorted(set(voters) - set(living))
     if 2 * len(silent) < len(voters):
         return "group 0 has no leader just now; try again"

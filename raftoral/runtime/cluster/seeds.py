@@ -1,9 +1,10 @@
-"""What the nodes at the given addresses say of themselves: their cluster, or whom they promised.
+"""Query the seed nodes for their cluster or, if they have none yet, for the founder that they wait for.
 
-Owns the call that nodes ask each other before they share a cluster, and what this node learned by it.
-Every process may be given the same seeds, so one of them may be this node itself. Where the nodes of the
-own cluster are said to be goes before what group 0 has stored, until that changes there: after a move of
-all machines the stored addresses are all wrong.
+Nodes use this call before they share a cluster. Every process may be given the same seeds, so a seed may be this
+node itself.
+
+An address that a node of our own cluster reports overrides the one in group 0, until group 0's record changes.
+This is needed after all machines have moved, when every stored address is wrong.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
 METHOD: Final = "cluster.meet"
 ASK_SECONDS: Final = 3.0
 LATELY_S: Final = 10.0
-"""How long a newcomer counts as present after it asked here."""
+"""How long a newcomer counts as present after it has queried this node."""
 ASKERS_MAX: Final = 256
 
 
 class Met(NamedTuple):
-    """What a node says of itself; ``cluster`` is empty and ``node`` 0 for a newcomer."""
+    """A node's response to a query. For a newcomer, ``cluster`` is empty and ``node`` is 0."""
 
     cluster: str
     node: int
@@ -41,11 +42,11 @@ class Met(NamedTuple):
 
 
 class Seeds:
-    """The nodes that this one was told of on its command line."""
+    """The seed nodes given with ``--join``. Also serves other nodes' queries."""
 
     def __init__(self, transport: Transport, config: NodeConfig) -> None:
         self.me: Newcomer | None = None
-        """What this node says while it has no cluster; None if it is to found none."""
+        """This node's announcement while it has no cluster. None if it does not take part in a bootstrap."""
         self._transport = transport
         self._config = config
         self._askers: dict[str, tuple[float, Newcomer]] = {}
@@ -54,7 +55,7 @@ class Seeds:
         transport.serve(METHOD, self._serve, open_to_strangers=True)
 
     async def ask(self) -> dict[str, Met | RaftoralError]:
-        """Return what each seed says, or why it says nothing, by address."""
+        """Query all seeds, and return each one's response or error, by address."""
         found = [at for seed in self._config.join for at in await all_at(seed)]
         answers = await asyncio.gather(*map(self._ask, found))
         for met in answers:
@@ -89,13 +90,13 @@ class Seeds:
         return [local.cluster, local.node, self._config.reachable_at, promised]
 
     def askers(self) -> list[Newcomer]:
-        """Return the newcomers that asked here lately."""
+        """Return the newcomers that queried this node recently."""
         since = self._now() - LATELY_S
         self._askers = {at: each for at, each in self._askers.items() if each[0] > since}
         return [newcomer for _, newcomer in self._askers.values()]
 
     def corrected(self, stored: Mapping[NodeId, str]) -> dict[NodeId, str]:
-        """Return the addresses that group 0 has, with what is known better here."""
+        """Return the addresses from group 0, overridden by any newer ones that the seeds reported."""
         for node, address in stored.items():
             if self._stored.get(node, address) != address:
                 self._moved.pop(node, None)

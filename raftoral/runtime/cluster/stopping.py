@@ -1,7 +1,9 @@
-"""How a node comes to its end without harm: activities may finish, runs go to other nodes.
+"""Graceful shutdown: let activities finish, then hand runs and leadership over to other nodes.
 
-Owns the order of it; nothing is closed here. The node stays a member and answers requests meanwhile. The rule
-it keeps: as long as an attempt goes on here, this node owns its run, so that nobody else begins it.
+This module closes nothing. The node remains a member and serves requests throughout.
+
+Invariant: this node owns a run for as long as one of its attempts is running here, so that no other node starts
+the same step.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ log = logging.getLogger("raftoral.node")
 
 LOOK_EVERY_S: Final = 0.02
 HAND_OVER_WITHIN_S: Final = 0.5
-"""How long other nodes have to begin to lead what this one led."""
+"""How long to wait for other nodes to take over leadership."""
 LINGER_S: Final = 1.0
-"""How long interrupted attempts have to clean up when the stop need not wait for their end."""
+"""How long interrupted attempts have to clean up, if the shutdown need not wait for them to finish."""
 
 
 async def wind_down(
@@ -37,10 +39,11 @@ async def wind_down(
     grace_s: float,
     linger_s: float = math.inf,
 ) -> None:
-    """Begin no attempts, and give all runs away; return once nothing is under way here.
+    """Stop starting attempts and hand over all runs. Return once nothing is in flight on this node.
 
-    Attempts have ``grace_s`` seconds to end, then each is interrupted. This waits ``linger_s`` more for those
-    that go on nevertheless: a plain activity in its thread, and an async one that does not let its `CancelledError` pass.
+    Attempts have ``grace_s`` seconds to finish and are then interrupted. This waits up to ``linger_s`` longer for
+    those that keep running: a synchronous activity in its thread, or an async one that suppresses
+    `CancelledError`.
     """
     manager.stops = True
     if count := len(_under_way(executors)):
@@ -64,7 +67,7 @@ async def wind_down(
 
 
 async def _until(true: Callable[[], bool], seconds: float) -> None:
-    """Look every few milliseconds until something holds, for so long at most."""
+    """Poll a condition until it holds, for at most ``seconds``."""
     loop = asyncio.get_running_loop()
     ends_at = loop.time() + seconds
     while not true():
@@ -78,7 +81,7 @@ def _under_way(executors: Mapping[GroupId, Executor]) -> list[Attempt]:
 
 
 def _is_free(manager: Manager, executors: Mapping[GroupId, Executor]) -> bool:
-    """Take the next steps; return whether none is left."""
+    """Advance the shutdown, and return whether every executor has finished."""
     manager.tick()
     for executor in executors.values():
         executor.stop()
@@ -87,7 +90,7 @@ def _is_free(manager: Manager, executors: Mapping[GroupId, Executor]) -> bool:
 
 
 def _leads_nothing(host: Host) -> bool:
-    """Have others lead what this node leads, so that no group has to notice that its leader is gone."""
+    """Hand over leadership, so that no group has to wait for an election timeout. Return True when done."""
     hands_over = False
     for number, group in host.groups.items():
         group.raw.may_lead = False
