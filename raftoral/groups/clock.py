@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 JUMP_MS: Final = 60_000
-"""A forward jump of the median by more than this must last for `KEPT_S` before it is followed."""
+"""A forward jump of the median by more than this must last for `JUMP_HOLD_S` before it is followed."""
 
-KEPT_S: Final = 60.0
+JUMP_HOLD_S: Final = 60.0
 """How long a jump must last, and how long a silent node's clock still counts towards the median."""
 
 
@@ -61,7 +61,7 @@ class GroupClock:
         self.applied = applied
         self._monotonic = monotonic
         self._median = median
-        self._leads = False
+        self._is_leader = False
         # The group's time was at least `_known` at `_since`.
         self._known: float = applied
         self._since = monotonic()
@@ -69,19 +69,19 @@ class GroupClock:
     def now(self) -> Millis:
         """Return the group's time. On the leader, this is the timestamp for an entry proposed now."""
         now = self._monotonic()
-        least = self._known + (now - self._since) * 500
-        time = max(least, self._median(now, least))
-        if self._leads:
+        lower_bound = self._known + (now - self._since) * 500
+        time = max(lower_bound, self._median(now, lower_bound))
+        if self._is_leader:
             self._known, self._since = time, now
         return Millis(int(time))
 
     def lead(self) -> None:
         """Switch to leader mode, in which `now` never goes backwards."""
-        self._leads = True
+        self._is_leader = True
 
     def follow(self) -> None:
         """Switch to follower mode, discarding timestamps that were never committed."""
-        self._leads = False
+        self._is_leader = False
         self._known, self._since = self.applied, self._monotonic()
 
     def observe(self, stamp: Millis) -> None:
@@ -104,7 +104,7 @@ class PeerClocks:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._monotonic = clock.monotonic
-        self._heard: dict[NodeId, float] = {}
+        self._last_contact: dict[NodeId, float] = {}
         self._walls: dict[NodeId, float] = {}
         self._own = clock.wall() - clock.monotonic() * 1_000
         self._median = self._own
@@ -115,39 +115,39 @@ class PeerClocks:
 
     def heard(self, node: NodeId) -> None:
         """Record that a message was received from ``node``."""
-        self._heard[node] = self._monotonic()
+        self._last_contact[node] = self._monotonic()
 
-    def told(self, node: NodeId, wall: Millis) -> None:
+    def record_wall(self, node: NodeId, wall: Millis) -> None:
         """Record the wall-clock time that ``node`` reported."""
         self._walls[node] = wall - self._monotonic() * 1_000
 
     def seconds_since(self, node: NodeId) -> float:
         """Return the seconds since the last message from ``node``, or infinity if there was none."""
-        heard = self._heard.get(node)
+        heard = self._last_contact.get(node)
         return math.inf if heard is None else self._monotonic() - heard
 
-    def look(self) -> None:
+    def update_median(self) -> None:
         """Recompute the median, including our own clock. Call this on every heartbeat."""
         now = self._monotonic()
-        for node in [each for each in self._walls if self.seconds_since(each) > KEPT_S]:
+        for node in [each for each in self._walls if self.seconds_since(each) > JUMP_HOLD_S]:
             del self._walls[node]
         self._own = self._clock.wall() - now * 1_000
         median = self._median = median_low([self._own, *self._walls.values()])
         if median - self._steady <= JUMP_MS:
             self._steady, self._jump = median, None
             return
-        since, least = self._jump or (now, median)
-        self._jump = since, min(least, median)
-        if now - since >= KEPT_S:
+        since, lower_bound = self._jump or (now, median)
+        self._jump = since, min(lower_bound, median)
+        if now - since >= JUMP_HOLD_S:
             self._steady, self._jump = self._jump[1], None
 
-    def median(self, now: float, least: float) -> float:
+    def median(self, now: float, lower_bound: float) -> float:
         """Return the target time for a group at the monotonic time ``now``, which is in seconds.
 
-        ``least`` is a lower bound on the group's time. Jumps are measured from it.
+        The group's time is at least ``lower_bound``. Jumps are measured from it.
         """
         median = now * 1_000 + self._median
-        return median if median - least <= JUMP_MS else now * 1_000 + self._steady
+        return median if median - lower_bound <= JUMP_MS else now * 1_000 + self._steady
 
     def offsets(self) -> dict[NodeId, int]:
         """Return by how many milliseconds each peer's clock is ahead of ours."""

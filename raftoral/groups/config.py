@@ -38,7 +38,7 @@ class HostConfig:
     """Rate limit for each snapshot transfer, so that it does not slow down commits."""
     clock_off_max_ms: int = 10_000
     """A node whose wall clock is further than this from the median of all nodes does not lead."""
-    slow_disk_reign_ms: int = 5_000
+    slow_disk_tenure_ms: int = 5_000
     """Minimum time as leader before handing over because of a slow disk or a wrong clock."""
     slow_disk_pause_ms: int = 30_000
     """Minimum time between such handover attempts for one group, since every node's disk may be slow."""

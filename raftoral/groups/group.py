@@ -21,8 +21,8 @@ from raftoral.groups.clock import GroupClock
 from raftoral.groups.proposals import (
     PeerRequest,
     Proposal,
+    Waiter,
     Waiters,
-    Waiting,
     dropped,
     unknown_after_snapshot,
 )
@@ -90,20 +90,20 @@ class Group:
         self.clock = GroupClock(clock.monotonic, peer_clocks.median, machine.clock(store.machine))
         self.queue: list[Proposal] = []
         """Local proposals made since the last drain."""
-        self.askers: dict[NodeId, Index] = {}
+        self.forwarders: dict[NodeId, Index] = {}
         """For each node that forwarded proposals here, the index whose commit it is waiting for."""
-        self.handed_over = -math.inf
+        self.last_handover_at = -math.inf
         """When this node last tried to hand over leadership, in monotonic seconds."""
         self._held_until = -math.inf
         self._monotonic = clock.monotonic
         self._committed_term = Term(0)
-        self._term_noted = Term(0)
-        self._reign = Term(0)
-        self._reign_since = 0.0
+        self._last_term = Term(0)
+        self._leader_term = Term(0)
+        self._leader_since = 0.0
         self.reigns = False
         """Whether this member is the leader and has applied everything committed in earlier terms."""
         self._bytes_since_compaction = 0
-        self._outcomes: list[tuple[Waiting, Result | None]] = []
+        self._outcomes: list[tuple[Waiter, Result | None]] = []
         self._events: list[Event] = []
 
     @property
@@ -160,7 +160,7 @@ class Group:
     def _is_held(self) -> bool:
         return self._monotonic() < self._held_until
 
-    def admit(self) -> None:
+    def append_queued(self) -> None:
         """As the leader, append the queued local proposals."""
         if self._is_held:
             return
@@ -178,17 +178,17 @@ class Group:
                 add(index, term, proposal)
         self.queue.clear()
 
-    def admit_request(
-        self, request: PeerRequest, waiting: Callable[[int], Waiting]
+    def append_forwarded(
+        self, request: PeerRequest, make_waiter: Callable[[int], Waiter]
     ) -> tuple[int, Index, Term, RaftoralError | None]:
         """Append the proposals that another node forwarded, stopping at the first one that is rejected.
 
         Returns the number appended, the index and term of the first, and the error that rejected the rest. If the
-        sender wants results, ``waiting`` is called with each proposal id to create its waiter.
+        sender wants results, ``make_waiter`` is called with each proposal id to create its waiter.
         """
-        first, taken = Index(0), 0
+        first, appended = Index(0), 0
         if self._is_held:
-            return taken, first, self.raw.term, ProposalDropped("a backup begins; propose again")
+            return appended, first, self.raw.term, ProposalDropped("a backup begins; propose again")
         stamp = self.clock.now().to_bytes(_STAMP_BYTES, "big")
         for payload in request.payloads:
             try:
@@ -197,12 +197,12 @@ class Group:
                 else:
                     index = self._propose_change(payload)
             except RaftoralError as error:
-                return taken, first, self.raw.term, error
+                return appended, first, self.raw.term, error
             first = first or index
             if request.wants_result:
-                self.waiters.add(index, self.raw.term, waiting(request.first + taken))
-            taken += 1
-        return taken, first, self.raw.term, None
+                self.waiters.add(index, self.raw.term, make_waiter(request.first + appended))
+            appended += 1
+        return appended, first, self.raw.term, None
 
     def _propose_change(self, payload: bytes) -> Index:
         try:
@@ -211,12 +211,12 @@ class Group:
             raise UsageError(f"this is no membership change: {error}") from None
         return self.raw.propose_conf_change(change)
 
-    def tell_askers(self) -> None:
+    def notify_forwarders(self) -> None:
         """Send the commit index to each node whose forwarded entries are all committed. No other node needs it yet."""
         commit = self.raw.commit
-        for node in [node for node, index in self.askers.items() if index <= commit]:
-            del self.askers[node]
-            self.raw.tell_commit(node)
+        for node in [node for node, index in self.forwarders.items() if index <= commit]:
+            del self.forwarders[node]
+            self.raw.send_commit(node)
 
     def wait_for(self, index: Index, term: Term, proposal: Proposal) -> None:
         """Make a proposal that another node appended at (index, term) wait for that entry to be applied here."""
@@ -236,7 +236,7 @@ class Group:
             assert self.store.applied == index, "a snapshot is imported before it is stepped"
             self.clock.observe(self.machine.clock(self.store.machine))
             self.waiters.fail_through(index, unknown_after_snapshot())
-            self._reached(index, ready.snapshot.meta.term)
+            self._record_commit(index, ready.snapshot.meta.term)
             self._bytes_since_compaction = 0
         if ready.entries:
             self.store.append(ready.entries)
@@ -245,11 +245,11 @@ class Group:
 
     def advance(self, ready: Ready) -> None:
         """Do the part of ``ready`` that follows the sync, then advance the core."""
-        if ready.soft_state is not None or ready.term != self._term_noted:
-            self._term_noted = ready.term
-            self.note_role()
+        if ready.soft_state is not None or ready.term != self._last_term:
+            self._last_term = ready.term
+            self.update_role()
         if ready.read_states:
-            self.reads.answered(ready.read_states)
+            self.reads.record_indexes(ready.read_states)
         if ready.committed:
             self.apply(ready.committed)
         self.raw.advance()
@@ -257,7 +257,7 @@ class Group:
     def apply(self, committed: Sequence[Entry]) -> None:
         """Apply committed entries to the state machine and stage its writes."""
         store, machine, txn = self.store, self.machine, self.store.machine
-        take, outcomes, events = self.waiters.take, self._outcomes, self._events
+        pop_waiter, outcomes, events = self.waiters.pop, self._outcomes, self._events
         stamp, size = self.clock.applied, 0
         conf: ConfState | None = None
         for term, index, kind, data in committed:
@@ -266,22 +266,22 @@ class Group:
                 conf = self.raw.apply_conf_change(ConfChange.decode(data))
             elif data:
                 stamp = max(stamp, Millis(int.from_bytes(data[:_STAMP_BYTES], "big")))
-                result, new = machine.apply(index, stamp, data[_STAMP_BYTES:], txn)
-                if Unreadable in map(type, new):
-                    self._check_readable(index, new)
-                events += new
+                result, new_events = machine.apply(index, stamp, data[_STAMP_BYTES:], txn)
+                if Unreadable in map(type, new_events):
+                    self._check_readable(index, new_events)
+                events += new_events
                 size += len(data)
-            waited = take(index)
-            if waited is not None:
-                outcomes.append((waited[1], result if waited[0] == term else None))
+            pending = pop_waiter(index)
+            if pending is not None:
+                outcomes.append((pending[1], result if pending[0] == term else None))
         term, index, _, _ = committed[-1]
         if term != self._committed_term:
-            self._reached(index, term)
+            self._record_commit(index, term)
         store.set_applied(index, conf)
         store.stage()
         self.clock.observe(stamp)
         self._bytes_since_compaction += size
-        if not self.reigns and term == self._reign:
+        if not self.reigns and term == self._leader_term:
             self.reigns = self.raw.is_leader
 
     def _check_readable(self, index: Index, events: Sequence[Event]) -> None:
@@ -293,44 +293,44 @@ class Group:
                     "one cannot read. The node stops, and has lost nothing"
                 )
 
-    def _reached(self, index: Index, term: Term) -> None:
+    def _record_commit(self, index: Index, term: Term) -> None:
         """Record the last committed entry. In a new term, drop the later proposals of older terms."""
         if term != self._committed_term:
             self._committed_term = term
-            overtaken = self.waiters.take_overtaken(index, term)
-            self._outcomes += [(waiting, None) for waiting in overtaken]
+            superseded = self.waiters.pop_superseded(index, term)
+            self._outcomes += [(waiter, None) for waiter in superseded]
 
     def resolve(self) -> list[Event]:
         """Resolve the waiters of applied entries, and return the events that the state machine emitted."""
         outcomes, self._outcomes = self._outcomes, []
-        for waiting, result in outcomes:
+        for waiter, result in outcomes:
             if result is None:
-                waiting.fail(dropped())
+                waiter.fail(dropped())
             else:
-                waiting.resolve(result)
+                waiter.resolve(result)
         self.reads.applied(self.store.applied)
         events, self._events = self._events, []
         return events
 
     # -------------------------------------------------------------- leadership
-    def note_role(self) -> None:
+    def update_role(self) -> None:
         """Switch the group's clock between leader and follower mode if the role has changed."""
         raw = self.raw
-        if raw.is_leader and raw.term != self._reign:
-            self._reign, self.reigns = raw.term, False
-            self._reign_since = self._monotonic()
+        if raw.is_leader and raw.term != self._leader_term:
+            self._leader_term, self.reigns = raw.term, False
+            self._leader_since = self._monotonic()
             self.clock.lead()
-        elif not raw.is_leader and self._reign:
-            self._reign, self.reigns = Term(0), False
+        elif not raw.is_leader and self._leader_term:
+            self._leader_term, self.reigns = Term(0), False
             self.clock.follow()
 
     def may_hand_over(self, now: float, config: HostConfig) -> bool:
         """Whether this member has led for long enough, without a recent handover attempt, to hand over now."""
         return (
             self.raw.is_leader
-            and self.raw.term == self._reign
-            and now - self._reign_since >= config.slow_disk_reign_ms / 1_000
-            and now - self.handed_over >= config.slow_disk_pause_ms / 1_000
+            and self.raw.term == self._leader_term
+            and now - self._leader_since >= config.slow_disk_tenure_ms / 1_000
+            and now - self.last_handover_at >= config.slow_disk_pause_ms / 1_000
         )
 
     def successor(self, can_lead: Callable[[NodeId], bool]) -> NodeId:
@@ -366,13 +366,13 @@ class Group:
         return (
             self.store.applied == self.store.last_index()
             and (self.reigns or not self.raw.is_leader)
-            and not (self.queue or self.waiters or self.askers or self.reads.is_waiting)
+            and not (self.queue or self.waiters or self.forwarders or self.reads.is_waiting)
         )
 
     def expire(self, now: float) -> None:
         """Fail expired proposals and drop abandoned reads."""
         self.waiters.expire(now)
-        self.reads.forget_given_up()
+        self.reads.drop_abandoned()
 
     def fail_all(self, queued: RaftoralError, appended: RaftoralError) -> None:
         """Fail all pending requests: appended proposals with ``appended``, the rest with ``queued``."""

@@ -36,10 +36,10 @@ from raftoral.groups.config import HostConfig
 from raftoral.groups.group import Group, GroupView
 from raftoral.groups.proposals import (
     COMMAND_BYTES_MAX,
-    Answers,
     Forwarded,
     Proposal,
-    answer_frame,
+    RemoteResults,
+    proposed_frame,
     request_of,
     telling,
     unknown_after_removal,
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from raftoral.groups.clock import Clock
-    from raftoral.groups.proposals import Waiting
+    from raftoral.groups.proposals import Waiter
     from raftoral.machines.base import Event, Result, StateMachine
     from raftoral.raft.messages import ConfChange, Message, SnapshotMeta
     from raftoral.raft.node import Ready
@@ -79,7 +79,7 @@ After the machine has been suspended, its readings of the peers' clocks are stal
 LEADERLESS_MAX: Final = 5
 """Election timeouts without a leader after which even a node with a wrong clock campaigns."""
 
-PATIENCE_ELECTIONS: Final = 4
+QUORUM_LOSS_TIMEOUTS: Final = 4
 """Election timeouts for which a majority may be silent before requests that need it fail."""
 
 _NORMAL: Final = EntryKind.NORMAL
@@ -115,10 +115,10 @@ class Host:
         store: NodeStore,
         transport: Transport,
         clock: Clock,
-        chance: Callable[[int], int],
+        random_below: Callable[[int], int],
         config: HostConfig = HostConfig(),  # noqa: B008  # it is frozen
     ) -> None:
-        """``chance(n)`` returns a random number from 0 to n - 1. The host replaces the transport's callbacks."""
+        """``random_below(n)`` returns a random number from 0 to n - 1. The host replaces the transport's callbacks."""
         self.node = node
         self.config = config
         self.groups: dict[GroupId, Group] = {}
@@ -149,18 +149,18 @@ class Host:
         self._store = store
         self._transport = transport
         self._clock = clock
-        self._chance = chance
+        self._random_below = random_below
         self._slow_sync_seconds = config.election_seconds / 2
-        self._began = clock.monotonic()
-        self._nonce = b"".join(chance(256).to_bytes(1, "big") for _ in range(8))
-        self._answers = Answers()
+        self._started_at = clock.monotonic()
+        self._nonce = b"".join(random_below(256).to_bytes(1, "big") for _ in range(8))
+        self._remote_results = RemoteResults()
         self._forwarded = Forwarded()
-        self._away: dict[GroupId, list[Proposal]] = {}
-        self._hints: dict[GroupId, NodeId] = {}
+        self._remote_queues: dict[GroupId, list[Proposal]] = {}
+        self._leader_hints: dict[GroupId, NodeId] = {}
         self._snapshots = Snapshots(
             transport,
             clock.monotonic,
-            self._later,
+            self._call_later,
             config.snapshot_stall_ms / 1_000,
             config.snapshot_bytes_per_s,
             first_transfer=int.from_bytes(self._nonce[:6], "big"),
@@ -173,15 +173,15 @@ class Host:
         self.sleep = Sleep(node, config.heartbeat_ticks, lambda peer: self.heard(peer) > silent_s)
         self._awake: dict[GroupId, Group] = {}
         """The groups that receive ticks."""
-        self._stirred: dict[GroupId, Group] = {}
+        self._touched: dict[GroupId, Group] = {}
         """The groups that a drain has visited since the last heartbeat. They wake at the next one."""
         self._due: dict[GroupId, Group] = {}
         """The groups that may have work. A drain visits only these."""
         self._scheduled = False
-        self._news_due = False
+        self._commit_due = False
         self._stopped: BaseException | None = None
         self._ticks = 0
-        self._near: set[NodeId] = set()
+        self._fellow_voters: set[NodeId] = set()
         """The nodes that are voters in a group with this one. They exchange frames at every heartbeat."""
         self._beats_off = 0
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -226,7 +226,7 @@ class Host:
             election_ticks=self.config.election_ticks,
             heartbeat_ticks=self.config.heartbeat_ticks,
             first_beat=self._ticks % self.config.heartbeat_ticks,
-            chance=self._chance,
+            random_below=self._random_below,
             message_bytes_max=self.config.message_bytes_max,
             uncommitted_bytes_max=self.config.uncommitted_bytes_max,
             pre_vote=self.config.pre_vote,
@@ -250,7 +250,7 @@ class Host:
     def remove_group(self, gid: GroupId, *, forget: bool = False) -> None:
         """Stop driving a group. With ``forget``, also delete its stored state, except for its term and vote."""
         group = self.groups.pop(gid)
-        for groups in (self._due, self._awake, self._stirred):
+        for groups in (self._due, self._awake, self._touched):
             groups.pop(gid, None)
         self.sleep.forget(gid)
         self._snapshots.group_removed(group)
@@ -259,7 +259,7 @@ class Host:
         if forget:
             self._store.drop(gid, keep_vote=True)
 
-    def _the_loop(self) -> asyncio.AbstractEventLoop:
+    def _get_loop(self) -> asyncio.AbstractEventLoop:
         """Return the node's event loop. It is cached because each asyncio lookup costs a system call."""
         loop = self._loop
         if loop is None:
@@ -279,7 +279,7 @@ class Host:
             if frame.kind is Kind.RAFT:
                 self.router.deliver(sender, frame, self.groups, self._due)
             else:
-                self._take(sender, frame)
+                self._dispatch(sender, frame)
         except PeerError:
             raise
         except BaseException as error:
@@ -296,7 +296,7 @@ class Host:
                 break
         self.drain()
 
-    def _take(self, sender: NodeId, frame: Frame) -> None:
+    def _dispatch(self, sender: NodeId, frame: Frame) -> None:
         kind = frame.kind
         if kind is Kind.PROPOSE:
             self._on_propose(sender, frame)
@@ -306,7 +306,7 @@ class Host:
             self._forwarded.on_applied(sender, frame)
         elif kind is Kind.BEAT:
             (wall,) = fields_of(frame, int)
-            self.peer_clocks.told(sender, Millis(wall))
+            self.peer_clocks.record_wall(sender, Millis(wall))
         elif kind is Kind.IDLE:
             if beats := self.sleep.heartbeats(sender, frame, self._ticks, self._awake):
                 self.router.deliver(
@@ -323,9 +323,9 @@ class Host:
 
     def _peer_up(self, node: NodeId, wall: Millis) -> None:
         self.peer_clocks.heard(node)
-        self.peer_clocks.told(node, wall)
-        self.peer_clocks.look()
-        self._snapshots.peer_back(node)
+        self.peer_clocks.record_wall(node, wall)
+        self.peer_clocks.update_median()
+        self._snapshots.peer_reconnected(node)
         self.schedule()
 
     def _peer_down(self, node: NodeId) -> None:
@@ -346,7 +346,7 @@ class Host:
         try:
             self._tick()
             self.drain()
-            self.router.beats = False
+            self.router.flush_deferred = False
             # Flush the state machines' writes since the last tick in one batch.
             self._store.flush(sync=False)
         except BaseException as error:
@@ -362,7 +362,7 @@ class Host:
             return
         for peer, frame in self.sleep.frames():
             self._transport.send(peer, frame)
-        active, self._stirred = self._awake | self._stirred | self._due, {}
+        active, self._touched = self._awake | self._touched | self._due, {}
         for gid in self.sleep.overdue(self._ticks):
             if gid in self.groups:
                 active[gid] = self.groups[gid]
@@ -387,11 +387,11 @@ class Host:
         self.start()
         self.tick()
 
-    def _later(self, seconds: float, work: Callable[[], None]) -> None:
+    def _call_later(self, seconds: float, work: Callable[[], None]) -> None:
         """Run ``work`` after ``seconds``, then schedule a drain."""
-        asyncio.get_running_loop().call_later(seconds, self._now, work)
+        asyncio.get_running_loop().call_later(seconds, self._run_guarded, work)
 
-    def _now(self, work: Callable[[], None]) -> None:
+    def _run_guarded(self, work: Callable[[], None]) -> None:
         if self._stopped is None:
             try:
                 work()
@@ -402,28 +402,30 @@ class Host:
     def _beat(self) -> None:
         """Send our wall clock to the peers, update the median, and disconnect silent peers."""
         beat = frame_of(Kind.BEAT, self._clock.wall())
-        self._near = self.sleep.voters.union(*[each.fellow_voters for each in self._awake.values()])
+        self._fellow_voters = self.sleep.voters.union(
+            *[each.fellow_voters for each in self._awake.values()]
+        )
         to_all = self._ticks % self.config.far_beat_ticks < self.config.heartbeat_ticks
         for node in self._transport.connected():
             if self.peer_clocks.seconds_since(node) * 1_000 > self.config.silence_max_ms:
                 self._transport.hang_up(node)
-            elif to_all or node in self._near:
+            elif to_all or node in self._fellow_voters:
                 self._transport.send(node, beat)
-        self.router.beats = True
+        self.router.flush_deferred = True
         for gid in self.reigning if to_all else self.reigning.intersection(self._awake):
             # Advance the group's clock under the old median before the median changes.
             self.groups[gid].clock.now()
-        self.peer_clocks.look()
-        self._judge_clock()
+        self.peer_clocks.update_median()
+        self._check_clock()
 
-    def _judge_clock(self) -> None:
+    def _check_clock(self) -> None:
         """Give up leadership while our clock is wrong, unless a group stays without a leader."""
         off_by = self.peer_clocks.off_by()
         self._beats_off = self._beats_off + 1 if abs(off_by) > self.config.clock_off_max_ms else 0
-        patience = OFF_BEATS
-        if not self._near.issuperset(self._transport.connected()):
-            patience += self.config.far_beat_ticks // self.config.heartbeat_ticks
-        is_off = self._beats_off >= patience
+        beats_needed = OFF_BEATS
+        if not self._fellow_voters.issuperset(self._transport.connected()):
+            beats_needed += self.config.far_beat_ticks // self.config.heartbeat_ticks
+        is_off = self._beats_off >= beats_needed
         if is_off != self.clock_is_off:
             self.clock_is_off = is_off
             if is_off:
@@ -438,7 +440,7 @@ class Host:
         if is_off:
             for gid, group in self.groups.items():
                 self._try_hand_over(gid, group)
-                group.raw.may_lead = group.raw.leaderless >= LEADERLESS_MAX
+                group.raw.may_lead = group.raw.timeouts_without_leader >= LEADERLESS_MAX
 
     # -------------------------------------------------------------- the drain
     def schedule(self, group: Group | None = None) -> None:
@@ -447,12 +449,12 @@ class Host:
             self._due.update(self.groups)
         else:
             self._due[group.gid] = group
-        self._soon()
+        self._schedule_drain()
 
-    def _soon(self) -> None:
+    def _schedule_drain(self) -> None:
         if not self._scheduled and self._stopped is None:
             self._scheduled = True
-            self._the_loop().call_soon(self._scheduled_drain)
+            self._get_loop().call_soon(self._scheduled_drain)
 
     def _scheduled_drain(self) -> None:
         self._scheduled = False
@@ -464,13 +466,15 @@ class Host:
         Sending a commit index without entries is deferred to the next drain, except to peers that are waiting for
         it. By then the callers have often proposed more entries, whose appends carry it.
         """
-        news, self._news_due = self._news_due, False
+        announce_commit, self._commit_due = self._commit_due, False
         # Requests made during the drain are handled by its next round, so they need not schedule another.
         scheduled, self._scheduled = self._scheduled, True
         rounds = 0
         try:
             while (
-                rounds < ROUNDS_MAX and self._stopped is None and (work := self._ready(news=news))
+                rounds < ROUNDS_MAX
+                and self._stopped is None
+                and (work := self._collect_ready(announce_commit=announce_commit))
             ):
                 self._round(work)
                 rounds += 1
@@ -481,34 +485,34 @@ class Host:
             self._fail(error)
         self._scheduled = scheduled
         if self._due:
-            self._news_due = any(group.raw.has_news for group in self._due.values())
-            self._soon()
+            self._commit_due = any(group.raw.has_unsent_commit for group in self._due.values())
+            self._schedule_drain()
 
-    def _ready(self, *, news: bool) -> list[tuple[Group, Ready]]:
+    def _collect_ready(self, *, announce_commit: bool) -> list[tuple[Group, Ready]]:
         """Submit queued proposals and reads, then collect the `Ready` of each group that has work.
 
         Groups that have work or a deferred commit index stay due.
         """
         work = []
         due, self._due = self._due, {}
-        self._stirred.update(due)
+        self._touched.update(due)
         for gid, group in due.items():
             if group.queue:
-                self._admit(group)
+                self._route_proposals(group)
             raw = group.raw
-            if group.reads.asked:
+            if group.reads.queued:
                 group.reads.send(raw.read_index)
-            if group.askers:
-                group.tell_askers()
-            if raw.has_ready(news=news):
-                work.append((group, raw.ready(news=news)))
+            if group.forwarders:
+                group.notify_forwarders()
+            if raw.has_ready(announce_commit=announce_commit):
+                work.append((group, raw.ready(announce_commit=announce_commit)))
                 self._due[gid] = group
-            elif raw.has_news:
+            elif raw.has_unsent_commit:
                 self._due[gid] = group
-        if self._away:
-            away, self._away = self._away, {}
-            for gid, queue in away.items():
-                self._forward(gid, self._member_of(gid), queue, wants_result=True)
+        if self._remote_queues:
+            remote_queues, self._remote_queues = self._remote_queues, {}
+            for gid, queue in remote_queues.items():
+                self._forward(gid, self._forward_target(gid), queue, wants_result=True)
         return work
 
     def _round(self, work: list[tuple[Group, Ready]]) -> None:
@@ -543,25 +547,25 @@ class Host:
                     or group.reigns != (group.gid in self.reigning)
                 ):
                     self._report(group, ready)
-        if self._answers.due:
-            for origin, frame in self._answers.frames():
+        if self._remote_results.due:
+            for origin, frame in self._remote_results.frames():
                 self._transport.send(origin, frame)
 
-    def _admit(self, group: Group) -> None:
+    def _route_proposals(self, group: Group) -> None:
         """Append a group's queued proposals, or forward them if this node is not the leader."""
         if group.raw.is_leader:
-            group.admit()
+            group.append_queued()
             return
         queue, group.queue = group.queue, []
         if group.is_member:
             self._forward(group.gid, group.leader, queue, wants_result=False)
         else:
             # A non-member may never receive these entries, or learn who the leader is.
-            self._away.setdefault(group.gid, []).extend(queue)
+            self._remote_queues.setdefault(group.gid, []).extend(queue)
 
     def _post(self, group: Group, messages: list[Message]) -> None:
         for offer in self.router.post(group.gid, messages):
-            self._snapshots.begin(group, offer)
+            self._snapshots.start(group, offer)
 
     def _send(self) -> None:
         """Send the posted messages. Messages that must wait for the sync must not have been posted yet."""
@@ -587,7 +591,7 @@ class Host:
         """Try to hand over leadership of a group. Attempts are rate-limited, since they may fail."""
         now = self._clock.monotonic()
         if group.may_hand_over(now, self.config) and self.step_aside(gid):
-            group.handed_over = now
+            group.last_handover_at = now
 
     def _report(self, group: Group, ready: Ready) -> None:
         """Resolve a group's waiters and call the callbacks for its snapshot, leadership and events."""
@@ -641,7 +645,7 @@ class Host:
                 if silent := self.missing(gid):
                     raise _no_majority(gid, silent) from None
                 # Add jitter, so that callers waiting for an election do not all retry together.
-                wait = (pause_ms + self._chance(pause_ms)) / 1_000
+                wait = (pause_ms + self._random_below(pause_ms)) / 1_000
                 if self._clock.monotonic() + wait >= deadline:
                     raise
             await asyncio.sleep(wait)
@@ -653,7 +657,7 @@ class Host:
         """Queue a proposal for the next drain and return a future for its outcome."""
         if self._stopped is not None:
             raise NodeStopped("this node was stopped")
-        outcome: asyncio.Future[Result] = self._the_loop().create_future()
+        outcome: asyncio.Future[Result] = self._get_loop().create_future()
         self._queue(gid, Proposal(kind, payload, deadline, telling(outcome)))
         return outcome
 
@@ -662,22 +666,22 @@ class Host:
         gid: GroupId,
         command: bytes,
         timeout: float,
-        tell: Callable[[Result | RaftoralError], None],
+        on_result: Callable[[Result | RaftoralError], None],
         quiet: bool = False,
     ) -> None:
-        """Propose a command without a task or retries. ``tell`` is called with the result or the error.
+        """Propose a command without a task or retries. ``on_result`` is called with the result or the error.
 
         The callback runs during a drain, or immediately if the command is refused, and must not raise.
         `NotLeader` and `ProposalDropped` mean that the command is in no log. Set ``quiet`` if no other node waits
         for the commit; see `RawNode.propose`.
         """
         if self._stopped is not None:
-            tell(NodeStopped("this node was stopped"))
+            on_result(NodeStopped("this node was stopped"))
         elif len(command) > COMMAND_BYTES_MAX:
-            tell(_too_large(command))
+            on_result(_too_large(command))
         else:
             deadline = self._clock.monotonic() + timeout
-            self._queue(gid, Proposal(_NORMAL, command, deadline, tell, quiet))
+            self._queue(gid, Proposal(_NORMAL, command, deadline, on_result, quiet))
 
     def _queue(self, gid: GroupId, proposal: Proposal) -> None:
         if self.refusal is not None and proposal.kind is EntryKind.NORMAL:
@@ -690,9 +694,9 @@ class Host:
             group.queue.append(proposal)
             self._due[gid] = group
         else:
-            self._away.setdefault(gid, []).append(proposal)
+            self._remote_queues.setdefault(gid, []).append(proposal)
         if not self._scheduled:
-            self._soon()
+            self._schedule_drain()
 
     def _forward(
         self, gid: GroupId, to: NodeId, queue: list[Proposal], *, wants_result: bool
@@ -706,32 +710,32 @@ class Host:
             if not self._transport.send(to, frame):
                 self._forwarded.not_sent(frame, NotLeader(to))
 
-    def _member_of(self, gid: GroupId) -> NodeId:
+    def _forward_target(self, gid: GroupId) -> NodeId:
         """Choose where to forward proposals for a remote group: the last leader hint, or any connected member."""
         connected = self._transport.connected()
-        hint = self._hints.pop(gid, NOBODY)
+        hint = self._leader_hints.pop(gid, NOBODY)
         if hint in connected:
             return hint
         members = [node for node in self.members_of(gid) if node in connected]
-        return members[self._chance(len(members))] if members else NOBODY
+        return members[self._random_below(len(members))] if members else NOBODY
 
     def _on_propose(self, sender: NodeId, frame: Frame) -> None:
         """Append the proposals that a peer forwarded, and respond immediately with their index and term."""
         request = request_of(frame)
         group = self.groups.get(frame.group)
         if group is None:
-            answer = answer_frame(frame.group, request, 0, Index(0), Term(0), NotLeader(None))
+            response = proposed_frame(frame.group, request, 0, Index(0), Term(0), NotLeader(None))
         else:
 
-            def waiting(number: int) -> Waiting:
-                return self._answers.waiting(sender, number)
+            def make_waiter(number: int) -> Waiter:
+                return self._remote_results.waiter(sender, number)
 
             self._due[group.gid] = group
-            taken = group.admit_request(request, waiting)
-            if taken[0]:
-                group.askers[sender] = Index(taken[1] + taken[0] - 1)
-            answer = answer_frame(frame.group, request, *taken)
-        self._transport.send(sender, answer)
+            outcome = group.append_forwarded(request, make_waiter)
+            if outcome[0]:
+                group.forwarders[sender] = Index(outcome[1] + outcome[0] - 1)
+            response = proposed_frame(frame.group, request, *outcome)
+        self._transport.send(sender, response)
 
     def _on_proposed(self, sender: NodeId, frame: Frame) -> None:
         """Handle a PROPOSED frame: a member waits for the entries, a non-member updates its leader hint."""
@@ -739,8 +743,8 @@ class Host:
         is_member = group is not None and group.is_member
         appended = self._forwarded.on_proposed(sender, frame, is_member=is_member)
         if group is None or not is_member:
-            _, taken, _, _, _, _, leader, _ = frame.body
-            self._hints[frame.group] = sender if taken else NodeId(leader)
+            _, accepted, _, _, _, _, leader, _ = frame.body
+            self._leader_hints[frame.group] = sender if accepted else NodeId(leader)
             return
         for proposal, index, term in appended:
             group.wait_for(index, term, proposal)
@@ -757,24 +761,24 @@ class Host:
             group = self.groups.get(gid)
             if group is None:
                 raise Unavailable(f"group {gid} is not on this node; ask one of its members")
-            answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            group.reads.ask(answer)
+            barrier: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            group.reads.add(barrier)
             self.schedule(group)
-            rest = deadline - self._clock.monotonic()
+            remaining = deadline - self._clock.monotonic()
             pause = self.config.retry_first_ms / 1_000
             try:
                 # A leader change can lose the request, so retry after an election timeout. Avoid `wait_for`,
                 # which loses a cancellation that coincides with the result.
-                async with asyncio.timeout(min(rest, self.config.election_seconds)):
-                    return await answer
+                async with asyncio.timeout(min(remaining, self.config.election_seconds)):
+                    return await barrier
             except (NotLeader, TimeoutError) as error:
                 if silent := self.missing(gid):
                     raise _no_majority(gid, silent) from None
                 if isinstance(error, NotLeader):
-                    if rest <= pause:
+                    if remaining <= pause:
                         raise
                     await asyncio.sleep(pause)
-                elif rest <= self.config.election_seconds:
+                elif remaining <= self.config.election_seconds:
                     raise Unavailable("no quorum answered in time; try again") from None
         raise NodeStopped("this node was stopped")
 
@@ -798,9 +802,9 @@ class Host:
     def step_aside(self, gid: GroupId) -> bool:
         """Hand over leadership to the most up-to-date voter. Return False if not the leader or there is none."""
         group = self.groups[gid]
-        if not group.raw.is_leader or (heir := group.successor(self.can_lead)) == NOBODY:
+        if not group.raw.is_leader or (successor := group.successor(self.can_lead)) == NOBODY:
             return False
-        group.raw.transfer_leadership(heir)
+        group.raw.transfer_leadership(successor)
         self.schedule(group)
         return True
 
@@ -819,7 +823,11 @@ class Host:
         For a node that is not a voter in any group with this one, its longer heartbeat interval is subtracted.
         """
         silent = self.peer_clocks.seconds_since(node)
-        return silent if node in self._near else max(0.0, silent - self.config.far_beat_seconds)
+        return (
+            silent
+            if node in self._fellow_voters
+            else max(0.0, silent - self.config.far_beat_seconds)
+        )
 
     def is_refused(self, node: NodeId) -> bool:
         """Return whether the port of ``node`` has refused a connection since it was last connected."""
@@ -835,8 +843,10 @@ class Host:
         ``seconds`` is how long they must have been silent. The default is four election timeouts.
         """
         group = self.groups.get(gid)
-        limit = PATIENCE_ELECTIONS * self.config.election_seconds if seconds is None else seconds
-        if (group is not None and group.leader) or self._clock.monotonic() - self._began < limit:
+        limit = QUORUM_LOSS_TIMEOUTS * self.config.election_seconds if seconds is None else seconds
+        if (
+            group is not None and group.leader
+        ) or self._clock.monotonic() - self._started_at < limit:
             return []
         voters = self.members_of(gid) if group is None else group.raw.conf.voters
         silent = [node for node in voters if node != self.node and self.heard(node) > limit]
@@ -858,18 +868,18 @@ class Host:
         if isinstance(error, KeyboardInterrupt | SystemExit):
             raise error
 
-    def _halt(self, why: BaseException) -> None:
+    def _halt(self, cause: BaseException) -> None:
         if self._stopped is not None:
             return
-        self._stopped = why
+        self._stopped = cause
         if self._timer is not None:
             self._timer.cancel()
         self._snapshots.close()
         stopped = NodeStopped("this node was stopped; what was proposed may or may not take effect")
         for group in self.groups.values():
             group.fail_all(stopped, stopped)
-        for queue in self._away.values():
+        for queue in self._remote_queues.values():
             for proposal in queue:
                 proposal.fail(stopped)
-        self._away.clear()
+        self._remote_queues.clear()
         self._forwarded.fail_all(stopped)

@@ -42,7 +42,7 @@ _DROPPED: Final = b""
 _TOO_LARGE: Final = b"\xc0"
 
 
-class Waiting(Protocol):
+class Waiter(Protocol):
     """A recipient of the outcome of a log entry."""
 
     def resolve(self, result: Result) -> None:
@@ -55,48 +55,48 @@ class Waiting(Protocol):
 
 
 class Proposal:
-    """A command proposed by this process. ``tell`` is called exactly once, with its outcome.
+    """A command proposed by this process. ``on_result`` is called exactly once, with its outcome.
 
     For ``quiet``, see `raftoral.raft.node.RawNode.propose`.
     """
 
-    __slots__ = ("_tell", "deadline", "kind", "payload", "quiet")
+    __slots__ = ("_on_result", "deadline", "kind", "payload", "quiet")
 
     def __init__(
         self,
         kind: EntryKind,
         payload: bytes,
         deadline: float,
-        tell: Callable[[Result | RaftoralError], None],
+        on_result: Callable[[Result | RaftoralError], None],
         quiet: bool = False,
     ) -> None:
         self.quiet = quiet
         self.kind = kind
         self.payload = payload
         self.deadline = deadline
-        self._tell = tell
+        self._on_result = on_result
 
     def resolve(self, result: Result) -> None:
         """Deliver the state machine's result."""
-        self._tell(result)
+        self._on_result(result)
 
     def fail(self, error: RaftoralError) -> None:
         """Deliver an error instead of a result."""
-        self._tell(error)
+        self._on_result(error)
 
 
 def telling(outcome: asyncio.Future[Result]) -> Callable[[Result | RaftoralError], None]:
     """Return a callback that completes the future ``outcome``, unless it is already done."""
 
-    def tell(answer: Result | RaftoralError) -> None:
+    def on_result(result: Result | RaftoralError) -> None:
         if outcome.done():
             return
-        if isinstance(answer, RaftoralError):
-            outcome.set_exception(answer)
+        if isinstance(result, RaftoralError):
+            outcome.set_exception(result)
         else:
-            outcome.set_result(answer)
+            outcome.set_result(result)
 
-    return tell
+    return on_result
 
 
 # ------------------------------------------------------------------ entries in the local log
@@ -104,10 +104,10 @@ class Waiters:
     """The waiters for entries of one group's local log, by index."""
 
     def __init__(self) -> None:
-        self._by_index: dict[Index, tuple[Term, Waiting]] = {}
+        self._by_index: dict[Index, tuple[Term, Waiter]] = {}
 
-    def add(self, index: Index, term: Term, waiting: Waiting) -> None:
-        """Register ``waiting`` for the outcome of the entry (index, term).
+    def add(self, index: Index, term: Term, waiter: Waiter) -> None:
+        """Register ``waiter`` for the outcome of the entry (index, term).
 
         An earlier waiter for the same index fails with `ProposalUnknown`, because its entry may still be in
         another node's log.
@@ -115,39 +115,41 @@ class Waiters:
         former = self._by_index.get(index)
         if former is not None:
             former[1].fail(_unknown("another leader wrote to its place"))
-        self._by_index[index] = (term, waiting)
+        self._by_index[index] = (term, waiter)
 
-    def take(self, index: Index) -> tuple[Term, Waiting] | None:
+    def pop(self, index: Index) -> tuple[Term, Waiter] | None:
         """Remove and return the waiter for ``index``, with its term."""
         return self._by_index.pop(index, None)
 
-    def take_overtaken(self, index: Index, term: Term) -> list[Waiting]:
+    def pop_superseded(self, index: Index, term: Term) -> list[Waiter]:
         """Remove and return the waiters for entries after ``index`` whose term is older than ``term``.
 
         Once (index, term) is committed, those entries never will be, because terms never decrease along a log.
         """
-        overtaken = [
-            waited for waited, (of, _) in self._by_index.items() if waited > index and of < term
+        superseded = [
+            key
+            for key, (entry_term, _) in self._by_index.items()
+            if key > index and entry_term < term
         ]
-        return [self._by_index.pop(waited)[1] for waited in overtaken]
+        return [self._by_index.pop(key)[1] for key in superseded]
 
     def fail_through(self, index: Index, error: RaftoralError) -> None:
         """Fail all waiters up to and including ``index``."""
-        for waited in [waited for waited in self._by_index if waited <= index]:
-            self._by_index.pop(waited)[1].fail(error)
+        for key in [key for key in self._by_index if key <= index]:
+            self._by_index.pop(key)[1].fail(error)
 
     def fail_all(self, error: RaftoralError) -> None:
         """Fail all waiters."""
-        waiting, self._by_index = self._by_index, {}
-        for _, each in waiting.values():
+        waiters, self._by_index = self._by_index, {}
+        for _, each in waiters.values():
             each.fail(error)
 
     def expire(self, now: float) -> None:
         """Fail the local proposals whose deadline has passed."""
         for index in [
             index
-            for index, (_, waiting) in self._by_index.items()
-            if type(waiting) is Proposal and waiting.deadline <= now
+            for index, (_, waiter) in self._by_index.items()
+            if type(waiter) is Proposal and waiter.deadline <= now
         ]:
             self._by_index.pop(index)[1].fail(_unknown("it did not commit in time"))
 
@@ -208,30 +210,30 @@ class Forwarded:
 
     def on_proposed(self, sender: NodeId, frame: Frame, *, is_member: bool) -> list[Appended]:
         """Process a PROPOSED frame, and return the proposals that must now wait for the local log."""
-        first, taken, refused, index, term, code, leader, why = fields_of(
+        first, accepted, refused, index, term, code, leader, reason = fields_of(
             frame, int, int, int, int, int, str, int, str
         )
-        if not 0 <= taken + refused <= self._last_id or min(taken, refused) < 0:
+        if not 0 <= accepted + refused <= self._last_id or min(accepted, refused) < 0:
             raise PeerError("the peer answered more proposals than it was sent")
         appended = []
-        for number in range(taken):
+        for number in range(accepted):
             sent = self._sent.get(first + number)
             if sent is not None and sent.node == sender and is_member:
                 del self._sent[first + number]
                 appended.append(Appended(sent.proposal, Index(index + number), Term(term)))
-        for number in range(first + taken, first + taken + refused):
+        for number in range(first + accepted, first + accepted + refused):
             sent = self._sent.get(number)
             if sent is not None and sent.node == sender:
                 del self._sent[number]
-                sent.proposal.fail(_refusal(code, NodeId(leader), why))
+                sent.proposal.fail(_refusal(code, NodeId(leader), reason))
         return appended
 
     def on_applied(self, sender: NodeId, frame: Frame) -> None:
         """Process an APPLIED frame, which carries results from a leader to a non-member."""
-        numbers, answers = frame.body[::2], frame.body[1::2]
-        if len(numbers) != len(answers):
+        numbers, results = frame.body[::2], frame.body[1::2]
+        if len(numbers) != len(results):
             raise PeerError("the peer sent an APPLIED frame that ends early")
-        for number, data in zip(numbers, answers, strict=True):
+        for number, data in zip(numbers, results, strict=True):
             if type(number) is not int or type(data) is not bytes:
                 raise PeerError("the peer sent an APPLIED frame with a body of another shape")
             sent = self._sent.get(number)
@@ -243,7 +245,7 @@ class Forwarded:
             elif data == _TOO_LARGE:
                 sent.proposal.fail(_unknown("it was applied, but no answer could be sent"))
             else:
-                sent.proposal.resolve(_record(data))
+                sent.proposal.resolve(_decode_result(data))
 
     def peer_lost(self, node: NodeId) -> None:
         """Fail the pending proposals that were forwarded to ``node``."""
@@ -276,12 +278,12 @@ class Forwarded:
 def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
     """Split proposals into batches of one kind, each small enough for a frame."""
     batch: list[Proposal] = []
-    room = _FRAME_PAYLOAD
+    remaining = _FRAME_PAYLOAD
     for proposal in proposals:
-        room -= len(proposal.payload) + 8
-        if batch and (room < 0 or proposal.kind is not batch[0].kind):
+        remaining -= len(proposal.payload) + 8
+        if batch and (remaining < 0 or proposal.kind is not batch[0].kind):
             yield batch
-            batch, room = [], _FRAME_PAYLOAD - len(proposal.payload)
+            batch, remaining = [], _FRAME_PAYLOAD - len(proposal.payload)
         batch.append(proposal)
     if batch:
         yield batch
@@ -299,84 +301,84 @@ class PeerRequest(NamedTuple):
 
 def request_of(frame: Frame) -> PeerRequest:
     """Decode a PROPOSE frame. Raises `PeerError` if it is malformed."""
-    kind, wants, first, payloads = fields_of(frame, int, int, int, list)
+    kind, wants_result, first, payloads = fields_of(frame, int, int, int, list)
     if kind not in (EntryKind.NORMAL, EntryKind.CONF) or any(
         type(payload) is not bytes for payload in payloads
     ):
         raise PeerError("the peer sent a PROPOSE frame with a body of another shape")
-    return PeerRequest(EntryKind(kind), bool(wants), first, payloads)
+    return PeerRequest(EntryKind(kind), bool(wants_result), first, payloads)
 
 
-def answer_frame(
+def proposed_frame(
     group: GroupId,
     request: PeerRequest,
-    taken: int,
+    accepted: int,
     index: Index,
     term: Term,
     error: RaftoralError | None,
 ) -> Frame:
-    """Build a PROPOSED frame: the first ``taken`` proposals were appended, the rest rejected with ``error``."""
-    code, leader, why = "", 0, ""
+    """Build a PROPOSED frame: the first ``accepted`` proposals were appended, the rest rejected with ``error``."""
+    code, leader, reason = "", 0, ""
     if error is not None:
-        code, why = error.code, str(error)
+        code, reason = error.code, str(error)
         leader = (error.leader or 0) if isinstance(error, NotLeader) else 0
-    refused = len(request.payloads) - taken
+    refused = len(request.payloads) - accepted
     return Frame(
-        Kind.PROPOSED, group, [request.first, taken, refused, index, term, code, leader, why]
+        Kind.PROPOSED, group, [request.first, accepted, refused, index, term, code, leader, reason]
     )
 
 
-class Answers:
+class RemoteResults:
     """Results for non-member nodes, collected during a round and sent together."""
 
     def __init__(self) -> None:
         self.due: dict[NodeId, list[tuple[int, bytes]]] = {}
 
-    def waiting(self, origin: NodeId, number: int) -> Waiting:
+    def waiter(self, origin: NodeId, number: int) -> Waiter:
         """Return a waiter that queues the result of proposal ``number`` for node ``origin``."""
-        return _Elsewhere(self, origin, number)
+        return _RemoteWaiter(self, origin, number)
 
-    def add(self, origin: NodeId, number: int, answer: bytes) -> None:
+    def add(self, origin: NodeId, number: int, result: bytes) -> None:
         """Queue an encoded result."""
-        self.due.setdefault(origin, []).append((number, answer))
+        self.due.setdefault(origin, []).append((number, result))
 
     def frames(self) -> Iterable[tuple[NodeId, Frame]]:
         """Yield the queued results as APPLIED frames, and clear the queue."""
         due, self.due = self.due, {}
-        for origin, answers in due.items():
+        for origin, results in due.items():
             body: list[Any] = []
             size = 0
-            for number, answer in answers:
-                if body and size + len(answer) > _FRAME_PAYLOAD:
+            for number, result in results:
+                if body and size + len(result) > _FRAME_PAYLOAD:
                     yield origin, frame_of(Kind.APPLIED, *body)
                     body, size = [], 0
-                body += (number, answer)
-                size += len(answer) + 16
+                body += (number, result)
+                size += len(result) + 16
             yield origin, frame_of(Kind.APPLIED, *body)
 
 
-class _Elsewhere(NamedTuple):
+class _RemoteWaiter(NamedTuple):
     """The waiter for a caller on a non-member node."""
 
-    answers: Answers
+    results: RemoteResults
     origin: NodeId
     number: int
 
     def resolve(self, result: Result) -> None:
         data = pack_record(result)
-        self.answers.add(
+        self.results.add(
             self.origin, self.number, data if len(data) <= _FRAME_PAYLOAD else _TOO_LARGE
         )
 
     def fail(self, error: RaftoralError) -> None:
         # Report only a definite drop. For any other error, the caller runs into its own timeout.
         if isinstance(error, ProposalDropped):
-            self.answers.add(self.origin, self.number, _DROPPED)
+            self.results.add(self.origin, self.number, _DROPPED)
 
 
 # ------------------------------------------------------------------ errors
-def _unknown(why: str) -> ProposalUnknown:
-    return ProposalUnknown(f"the proposal may or may not take effect: {why}")
+def _unknown(reason: str) -> ProposalUnknown:
+    return ProposalUnknown(f"the proposal may or may not take effect: {reason}")
 
 
 def dropped() -> ProposalDropped:
@@ -394,17 +396,17 @@ def unknown_after_removal() -> ProposalUnknown:
     return _unknown("the group was removed from this node")
 
 
-def _refusal(code: str, leader: NodeId, why: str) -> RaftoralError:
+def _refusal(code: str, leader: NodeId, reason: str) -> RaftoralError:
     if code == NotLeader.code:
         return NotLeader(leader or None)
     if code == ProposalDropped.code:
-        return ProposalDropped(why)
+        return ProposalDropped(reason)
     if code == Unavailable.code:
-        return Unavailable(why)
-    return UsageError(why)
+        return Unavailable(reason)
+    return UsageError(reason)
 
 
-def _record(data: bytes) -> Result:
+def _decode_result(data: bytes) -> Result:
     try:
         return unpack_record(data)
     except CorruptionError as error:

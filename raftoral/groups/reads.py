@@ -27,72 +27,72 @@ class Reads:
         """``nonce`` distinguishes our responses from those meant for an earlier process of this node."""
         self._nonce = nonce
         self._count = 0
-        self.asked: list[asyncio.Future[None]] = []
+        self.queued: list[asyncio.Future[None]] = []
         self._sent: dict[bytes, list[asyncio.Future[None]]] = {}
         self._indexed: list[tuple[Index, list[asyncio.Future[None]]]] = []
 
     @property
     def is_waiting(self) -> bool:
         """Whether any read is pending."""
-        return bool(self.asked or self._sent or self._indexed)
+        return bool(self.queued or self._sent or self._indexed)
 
-    def ask(self, answer: asyncio.Future[None]) -> None:
-        """Queue a read. ``answer`` completes once everything committed so far is applied."""
-        self.asked.append(answer)
+    def add(self, future: asyncio.Future[None]) -> None:
+        """Queue a read. ``future`` completes once everything committed so far is applied."""
+        self.queued.append(future)
 
     def send(self, read_index: Callable[[bytes], None]) -> None:
         """Submit the queued reads to the core as a single ReadIndex request."""
-        asked, self.asked = self.asked, []
+        queued, self.queued = self.queued, []
         self._count += 1
         context = self._nonce + self._count.to_bytes(8, "big")
         try:
             read_index(context)
         except NotLeader as error:
-            _fail(asked, error)
+            _fail(queued, error)
         else:
-            self._sent[context] = asked
+            self._sent[context] = queued
 
-    def answered(self, states: list[ReadState]) -> None:
+    def record_indexes(self, states: list[ReadState]) -> None:
         """Record the index that each confirmed read must wait for."""
         for index, context in states:
-            waiting = self._sent.pop(context, None)
-            if waiting is not None:
-                self._indexed.append((index, waiting))
+            futures = self._sent.pop(context, None)
+            if futures is not None:
+                self._indexed.append((index, futures))
 
     def applied(self, index: Index) -> None:
         """Complete the reads that wait for ``index`` or an earlier one."""
         if not self._indexed:
             return
-        later = []
-        for wanted, waiting in self._indexed:
-            if wanted > index:
-                later.append((wanted, waiting))
+        remaining = []
+        for read_index, futures in self._indexed:
+            if read_index > index:
+                remaining.append((read_index, futures))
                 continue
-            for answer in waiting:
-                if not answer.done():
-                    answer.set_result(None)
-        self._indexed = later
+            for future in futures:
+                if not future.done():
+                    future.set_result(None)
+        self._indexed = remaining
 
-    def forget_given_up(self) -> None:
+    def drop_abandoned(self) -> None:
         """Drop the requests whose callers have all stopped waiting."""
         for context in [
             context
-            for context, waiting in self._sent.items()
-            if all(answer.done() for answer in waiting)
+            for context, futures in self._sent.items()
+            if all(future.done() for future in futures)
         ]:
             del self._sent[context]
 
     def fail_all(self, error: RaftoralError) -> None:
         """Fail all pending reads."""
-        _fail(self.asked, error)
-        for waiting in self._sent.values():
-            _fail(waiting, error)
-        for _, waiting in self._indexed:
-            _fail(waiting, error)
-        self.asked, self._sent, self._indexed = [], {}, []
+        _fail(self.queued, error)
+        for futures in self._sent.values():
+            _fail(futures, error)
+        for _, futures in self._indexed:
+            _fail(futures, error)
+        self.queued, self._sent, self._indexed = [], {}, []
 
 
-def _fail(waiting: list[asyncio.Future[None]], error: RaftoralError) -> None:
-    for answer in waiting:
-        if not answer.done():
-            answer.set_exception(error)
+def _fail(futures: list[asyncio.Future[None]], error: RaftoralError) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_exception(error)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _FRAME_PAYLOAD: Final = 256 * 1024
 """Messages share a frame up to this size. A larger message is sent alone."""
-_ANSWER: Final = MessageType.HEARTBEAT_RESPONSE
+_HEARTBEAT_RESPONSE: Final = MessageType.HEARTBEAT_RESPONSE
 _HEARTBEAT: Final = MessageType.HEARTBEAT
 _SNAPSHOT: Final = MessageType.SNAPSHOT
 _MESSAGE_BYTES: Final = 128
@@ -39,9 +39,9 @@ class Router:
         self._node = node
         self._transport = transport
         self._out: dict[NodeId, list[tuple[GroupId, Message]]] = {}
-        self._patient: dict[NodeId, list[tuple[GroupId, Message]]] = {}
+        self._deferred: dict[NodeId, list[tuple[GroupId, Message]]] = {}
         """Deferred heartbeat responses. They are sent with the next message to the peer, or at the next heartbeat."""
-        self.beats = False
+        self.flush_deferred = False
         """Whether the deferred responses must be sent now."""
         self.unknown_groups: Counter[GroupId] = Counter()
         """The number of messages received for each group that is not on this node."""
@@ -51,34 +51,34 @@ class Router:
 
         Returns the SNAPSHOT messages instead of queueing them, because snapshots are streamed separately.
         """
-        offers: list[Message] = []
+        snapshots: list[Message] = []
         for message in messages:
             if message.type is _SNAPSHOT:
-                offers.append(message)
+                snapshots.append(message)
                 continue
-            is_patient = message.type is _ANSWER and not message.context
-            out = self._patient if is_patient else self._out
+            is_deferred = message.type is _HEARTBEAT_RESPONSE and not message.context
+            out = self._deferred if is_deferred else self._out
             body = out.get(message.to)
             if body is None:
                 body = out[message.to] = []
             body.append((group, message))
-        return offers
+        return snapshots
 
     @property
     def has_queued(self) -> bool:
         """Whether `send` has anything to send."""
-        return bool(self._out or (self.beats and self._patient))
+        return bool(self._out or (self.flush_deferred and self._deferred))
 
     def send(self) -> list[tuple[GroupId, NodeId]]:
         """Send the queued messages. Return the (group, peer) of each one that could not be sent."""
         lost: list[tuple[GroupId, NodeId]] = []
         out, self._out = self._out, {}
-        if self.beats:
-            for to in self._patient:
+        if self.flush_deferred:
+            for to in self._deferred:
                 out.setdefault(to, [])
         for to, body in out.items():
-            if to in self._patient:
-                body += self._patient.pop(to)
+            if to in self._deferred:
+                body += self._deferred.pop(to)
             for frame in _frames(body):
                 if not self._transport.send(to, frame):
                     lost += [(gid, to) for gid, _ in frame.body]
@@ -104,16 +104,16 @@ class Router:
             group = groups.get(gid)
             if group is None:
                 self.unknown_groups[gid] += 1
-            elif group.store.applied or not _counts_on_a_log(message):
+            elif group.store.applied or not _requires_log(message):
                 raw = group.raw
                 # An idle group's heartbeat response can wait for the next tick, which saves a drain.
-                is_idle = message.type is _HEARTBEAT and _is_known(raw, message)
+                is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
                 raw.step(message)
-                if not is_idle and (message.type is not _ANSWER or raw.has_ready()):
+                if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
                     stepped[gid] = group
 
 
-def _is_known(raw: RawNode, beat: Message) -> bool:
+def _is_redundant(raw: RawNode, beat: Message) -> bool:
     """Return whether a heartbeat changes nothing and needs only a plain response."""
     return (
         not beat.context
@@ -123,7 +123,7 @@ def _is_known(raw: RawNode, beat: Message) -> bool:
     )
 
 
-def _counts_on_a_log(message: Message) -> bool:
+def _requires_log(message: Message) -> bool:
     """Return whether a member with an empty log must ignore ``message``.
 
     It may have been a member before, and entries may have been committed on the strength of its copy. Its vote

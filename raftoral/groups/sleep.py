@@ -72,7 +72,7 @@ class Sleep:
     ) -> list[tuple[GroupId, Message]]:
         """Process an IDLE frame, and return the equivalent heartbeats for the groups in ``awake``."""
         if frame.body != self._bodies.get(sender):
-            before, now = self._received.get(sender, {}), _listed(frame)
+            before, now = self._received.get(sender, {}), _decode_idle(frame)
             self._unlisted += [gid for gid, at in before.items() if now.get(gid) != at]
             self._bodies[sender], self._received[sender] = frame.body, now
         self._received_at[sender] = tick
@@ -103,7 +103,7 @@ class Sleep:
             leader = self._asleep[gid][0] if gid in self._asleep else NOBODY
             if leader:
                 self._wake(gid)
-            if group.is_idle and self._falls_asleep(group):
+            if group.is_idle and self._try_sleep(group):
                 continue
             awake[gid] = group
             if leader and leader == group.raw.leader != self._node:
@@ -125,7 +125,7 @@ class Sleep:
             listed.pop(gid, None)
         self._frames = None
 
-    def _falls_asleep(self, group: Group) -> bool:
+    def _try_sleep(self, group: Group) -> bool:
         raw = group.raw
         if raw.is_alone:
             return True
@@ -143,7 +143,7 @@ class Sleep:
         return True
 
 
-def _listed(frame: Frame) -> _Listed:
+def _decode_idle(frame: Frame) -> _Listed:
     """Decode an IDLE frame. Raises `PeerError` if it is malformed."""
     for each in frame.body:
         if type(each) is not list or [*map(type, each)] != [int, int, int]:

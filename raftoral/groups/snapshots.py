@@ -44,7 +44,7 @@ OUTGOING_MAX: Final = 2
 INCOMING_MAX: Final = 4
 AHEAD_SECONDS: Final = 0.005
 """How far a transfer may run ahead of its rate limit. Timers cannot honour shorter pauses."""
-_REPEATS: Final = 4
+_SEND_ATTEMPTS: Final = 4
 """How many times unacknowledged parts are sent before the transfer is aborted."""
 
 
@@ -59,7 +59,7 @@ class _Part(IntEnum):
 class _Verdict(IntEnum):
     """The receiver's response to a part."""
 
-    GO_ON = 0
+    CONTINUE = 0
     DONE = 1
     FAILED = 2
     GAP = 3  # parts before this one are missing
@@ -72,16 +72,16 @@ class _Outgoing:
     term: Term
     export: SnapshotExport
     parts: Iterator[tuple[_Part, bytes]]
-    moved_at: float
+    progress_at: float
     sent_at: float
-    free_at: float
+    next_send_at: float
     """When the rate limit allows the next part to be sent."""
-    pauses: bool = False
+    is_paused: bool = False
     connection: object = None
     acknowledged: int = 0
     sent: int = 0
     """The number of the first unacknowledged part, and of the first not yet sent on this connection."""
-    kept: deque[tuple[_Part, bytes]] = field(default_factory=deque)
+    unacknowledged: deque[tuple[_Part, bytes]] = field(default_factory=deque)
     """The parts that were read from disk but are not acknowledged yet."""
 
     @property
@@ -95,19 +95,19 @@ class _Incoming:
     transfer: int
     message: Message
     importer: SnapshotImport
-    moved_at: float
-    taken: int = 1
+    progress_at: float
+    received: int = 1
 
 
 @dataclass(slots=True)
-class _CatchingUp:
+class _CatchUp:
     """A follower that has installed its snapshot and still needs the entries up to ``goal``."""
 
     group: Group
     to: NodeId
     match: Index
     goal: Index
-    moved_at: float
+    progress_at: float
 
 
 class Snapshots:
@@ -117,30 +117,30 @@ class Snapshots:
         self,
         transport: Transport,
         monotonic: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], None],
+        call_later: Callable[[float, Callable[[], None]], None],
         stall_seconds: float,
         bytes_per_second: int,
         first_transfer: int,
     ) -> None:
-        """``later`` runs a callback after some seconds and then flushes, unless the node has stopped.
+        """``call_later`` runs a callback after some seconds and then flushes, unless the node has stopped.
 
         Transfers are numbered from ``first_transfer``, which must differ from the numbers that earlier processes
         of this node used.
         """
         self._transport = transport
         self._monotonic = monotonic
-        self._later = later
+        self._call_later = call_later
         self._stall_seconds = stall_seconds
         self._bytes_per_second = bytes_per_second
         self._outgoing: dict[int, _Outgoing] = {}
-        self._catching_up: list[_CatchingUp] = []
+        self._catching_up: list[_CatchUp] = []
         self._incoming: dict[GroupId, _Incoming] = {}
-        self._waiting: dict[tuple[GroupId, NodeId], tuple[Group, Message]] = {}
+        self._queued: dict[tuple[GroupId, NodeId], tuple[Group, Message]] = {}
         """The transfers that wait for a free slot, oldest first."""
         self._next_transfer = first_transfer
 
     # -------------------------------------------------------------- sending
-    def begin(self, group: Group, message: Message) -> None:
+    def start(self, group: Group, message: Message) -> None:
         """Start streaming the group's state to the recipient of the core's SNAPSHOT message.
 
         If a transfer from the current term is already in flight to that node, it continues instead.
@@ -149,10 +149,10 @@ class Snapshots:
             if outgoing.group is group and outgoing.to == message.to:
                 if outgoing.is_current:
                     return
-                self._end(transfer)
+                self._release(transfer)
         if len(self._outgoing) >= OUTGOING_MAX:
             # Queue it: a joining node needs one snapshot per group, and a retry would wait for a heartbeat.
-            self._waiting[group.gid, message.to] = group, message
+            self._queued[group.gid, message.to] = group, message
             return
         export = group.store.export()
         # The export may be newer than the snapshot that the core offered, so describe the export.
@@ -166,14 +166,14 @@ class Snapshots:
         self._set_bulk()
         self._pump(transfer)
 
-    def _begin_waiting(self) -> None:
+    def _start_queued(self) -> None:
         """Start queued transfers while there are free slots."""
-        while self._waiting and len(self._outgoing) < OUTGOING_MAX:
-            group, message = self._waiting.pop(next(iter(self._waiting)))
+        while self._queued and len(self._outgoing) < OUTGOING_MAX:
+            group, message = self._queued.pop(next(iter(self._queued)))
             if not group.raw.is_leader or group.raw.term != message.term:
                 continue
             if message.to in self._transport.connected():
-                self.begin(group, message)
+                self.start(group, message)
             else:
                 group.raw.report_snapshot(message.to, ok=False)
 
@@ -195,18 +195,18 @@ class Snapshots:
         if outgoing is None or outgoing.to != sender:
             return
         if verdict == _Verdict.DONE:
-            self._arrived(transfer)
+            self._complete(transfer)
         elif verdict == _Verdict.FAILED:
-            self._give_up(transfer)
-        elif 0 <= number - outgoing.acknowledged <= len(outgoing.kept):
+            self._abort(transfer)
+        elif 0 <= number - outgoing.acknowledged <= len(outgoing.unacknowledged):
             if number > outgoing.acknowledged:
-                outgoing.moved_at = self._monotonic()
+                outgoing.progress_at = self._monotonic()
             while outgoing.acknowledged < number:
                 outgoing.acknowledged += 1
-                outgoing.kept.popleft()
+                outgoing.unacknowledged.popleft()
             outgoing.sent = number if verdict == _Verdict.GAP else max(outgoing.sent, number)
             self._pump(transfer)
-        self._begin_waiting()
+        self._start_queued()
 
     def _pump(self, transfer: int) -> None:
         """Send parts until the window is full, the rate limit is reached or none are left."""
@@ -216,15 +216,15 @@ class Snapshots:
             outgoing.connection, outgoing.sent = connection, outgoing.acknowledged
         while connection is not None and outgoing.sent < outgoing.acknowledged + WINDOW_PARTS:
             now = self._monotonic()
-            if outgoing.free_at > now + AHEAD_SECONDS:
-                self._pause(transfer, outgoing.free_at - now)
+            if outgoing.next_send_at > now + AHEAD_SECONDS:
+                self._pause(transfer, outgoing.next_send_at - now)
                 return
-            if outgoing.sent == outgoing.acknowledged + len(outgoing.kept):
+            if outgoing.sent == outgoing.acknowledged + len(outgoing.unacknowledged):
                 part = next(outgoing.parts, None)
                 if part is None:
                     return
-                outgoing.kept.append(part)
-            kind, data = outgoing.kept[outgoing.sent - outgoing.acknowledged]
+                outgoing.unacknowledged.append(part)
+            kind, data = outgoing.unacknowledged[outgoing.sent - outgoing.acknowledged]
             body = [transfer, outgoing.sent, int(kind), data]
             if not self._transport.send(
                 outgoing.to, Frame(Kind.SNAPSHOT, outgoing.group.gid, body)
@@ -232,32 +232,34 @@ class Snapshots:
                 return
             outgoing.sent += 1
             outgoing.sent_at = now
-            outgoing.free_at = max(outgoing.free_at, now) + len(data) / self._bytes_per_second
+            outgoing.next_send_at = (
+                max(outgoing.next_send_at, now) + len(data) / self._bytes_per_second
+            )
 
     def _pause(self, transfer: int, seconds: float) -> None:
         outgoing = self._outgoing[transfer]
-        if not outgoing.pauses:
-            outgoing.pauses = True
-            self._later(seconds, lambda: self._go_on(transfer))
+        if not outgoing.is_paused:
+            outgoing.is_paused = True
+            self._call_later(seconds, lambda: self._resume(transfer))
 
-    def _go_on(self, transfer: int) -> None:
+    def _resume(self, transfer: int) -> None:
         if (outgoing := self._outgoing.get(transfer)) is not None:
-            outgoing.pauses = False
+            outgoing.is_paused = False
             self._pump(transfer)
 
-    def _arrived(self, transfer: int) -> None:
+    def _complete(self, transfer: int) -> None:
         """Finish a successful transfer, and retain the log until the receiver has caught up."""
-        outgoing = self._end(transfer)
+        outgoing = self._release(transfer)
         group, to = outgoing.group, outgoing.to
         group.raw.report_snapshot(to, ok=True)
         goal, match = group.store.last_index(), outgoing.export.meta.index
-        self._catching_up.append(_CatchingUp(group, to, match, goal, self._monotonic()))
+        self._catching_up.append(_CatchUp(group, to, match, goal, self._monotonic()))
 
-    def _give_up(self, transfer: int) -> None:
-        outgoing = self._end(transfer)
+    def _abort(self, transfer: int) -> None:
+        outgoing = self._release(transfer)
         outgoing.group.raw.report_snapshot(outgoing.to, ok=False)
 
-    def _end(self, transfer: int) -> _Outgoing:
+    def _release(self, transfer: int) -> _Outgoing:
         outgoing = self._outgoing.pop(transfer)
         outgoing.export.close()
         self._set_bulk()
@@ -272,18 +274,18 @@ class Snapshots:
         transfer, number, kind, data = fields_of(frame, int, int, int, bytes)
         incoming = self._incoming.get(group.gid)
         if incoming is not None and (incoming.sender, incoming.transfer) == (sender, transfer):
-            verdict = self._take_part(group, incoming, number, kind, data)
+            verdict = self._receive_part(group, incoming, number, kind, data)
         elif kind == _Part.BEGIN:
-            verdict = self._take_begin(group, sender, transfer, data)
+            verdict = self._receive_begin(group, sender, transfer, data)
         else:
             verdict = _Verdict.FAILED
         incoming = self._incoming.get(group.gid)
-        taken = incoming.taken if incoming is not None else 0
-        ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, taken, int(verdict)])
+        received = incoming.received if incoming is not None else 0
+        ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, received, int(verdict)])
         self._transport.send(sender, ack)
 
-    def _take_begin(self, group: Group, sender: NodeId, transfer: int, data: bytes) -> _Verdict:
-        term, meta = _begun(data)
+    def _receive_begin(self, group: Group, sender: NodeId, transfer: int, data: bytes) -> _Verdict:
+        term, meta = _decode_begin(data)
         message = Message(
             MessageType.SNAPSHOT, self._transport.local.node, sender, term, snapshot=Snapshot(meta)
         )
@@ -300,15 +302,15 @@ class Snapshots:
             group.store.importer(meta),
             self._monotonic(),
         )
-        return _Verdict.GO_ON
+        return _Verdict.CONTINUE
 
-    def _take_part(
+    def _receive_part(
         self, group: Group, incoming: _Incoming, number: int, kind: int, data: bytes
     ) -> _Verdict:
-        if number != incoming.taken:
-            return _Verdict.GO_ON if number < incoming.taken else _Verdict.GAP
-        incoming.taken += 1
-        incoming.moved_at = self._monotonic()
+        if number != incoming.received:
+            return _Verdict.CONTINUE if number < incoming.received else _Verdict.GAP
+        incoming.received += 1
+        incoming.progress_at = self._monotonic()
         if kind == _Part.END:
             return self._install(group, data)
         try:
@@ -316,7 +318,7 @@ class Snapshots:
         except (LimitExceeded, UsageError, PeerError) as error:
             self._drop_incoming(group.gid)
             raise PeerError(f"the peer sent a snapshot that cannot be: {error}") from None
-        return _Verdict.GO_ON
+        return _Verdict.CONTINUE
 
     def _install(self, group: Group, digest: bytes) -> _Verdict:
         """Replace the group's state and step the snapshot into the core, with nothing in between."""
@@ -337,7 +339,7 @@ class Snapshots:
             incoming.importer.abort()
 
     # -------------------------------------------------------------- resuming and aborting
-    def peer_back(self, node: NodeId) -> None:
+    def peer_reconnected(self, node: NodeId) -> None:
         """Resume transfers to ``node``, whose acknowledgements may have been lost with the old connection."""
         for transfer, outgoing in self._outgoing.items():
             if outgoing.to == node:
@@ -347,50 +349,54 @@ class Snapshots:
     def group_removed(self, group: Group) -> None:
         """Abort all transfers of ``group``."""
         for transfer in [n for n, each in self._outgoing.items() if each.group is group]:
-            self._end(transfer)
+            self._release(transfer)
         self._catching_up = [each for each in self._catching_up if each.group is not group]
-        for waits in [each for each in self._waiting if each[0] == group.gid]:
-            del self._waiting[waits]
+        for key in [each for each in self._queued if each[0] == group.gid]:
+            del self._queued[key]
         self._drop_incoming(group.gid)
 
     def tick(self) -> None:
         """Resend unacknowledged parts and abort stalled transfers."""
         now = self._monotonic()
-        late = now - self._stall_seconds
+        stalled_before = now - self._stall_seconds
         for transfer, outgoing in list(self._outgoing.items()):
-            if outgoing.moved_at < late or not outgoing.is_current:
-                self._give_up(transfer)
+            if outgoing.progress_at < stalled_before or not outgoing.is_current:
+                self._abort(transfer)
                 continue
-            silent_since = max(outgoing.sent_at, outgoing.moved_at)
-            if now - silent_since > self._stall_seconds / _REPEATS:
+            silent_since = max(outgoing.sent_at, outgoing.progress_at)
+            if now - silent_since > self._stall_seconds / _SEND_ATTEMPTS:
                 outgoing.sent = outgoing.acknowledged
             self._pump(transfer)
-        self._begin_waiting()
+        self._start_queued()
         if self._catching_up:
-            self._catching_up = [each for each in self._catching_up if _goes_on(each, now, late)]
-        for gid in [gid for gid, each in self._incoming.items() if each.moved_at < late]:
+            self._catching_up = [
+                each for each in self._catching_up if _is_catching_up(each, now, stalled_before)
+            ]
+        for gid in [
+            gid for gid, each in self._incoming.items() if each.progress_at < stalled_before
+        ]:
             self._drop_incoming(gid)
 
     def close(self) -> None:
         """Release all disk views, without notifying peers or cores."""
         for transfer in list(self._outgoing):
-            self._end(transfer)
-        self._waiting.clear()
+            self._release(transfer)
+        self._queued.clear()
         self._catching_up.clear()
         self._incoming.clear()
 
 
-def _goes_on(each: _CatchingUp, now: float, late: float) -> bool:
+def _is_catching_up(receiver: _CatchUp, now: float, stalled_before: float) -> bool:
     """Update a receiver's progress, and return whether it is still catching up."""
-    progress = each.group.raw.status().progress.get(each.to)
+    progress = receiver.group.raw.status().progress.get(receiver.to)
     if progress is None:
         return False
-    if progress.match > each.match:
-        each.match, each.moved_at = progress.match, now
-    return each.match < each.goal and each.moved_at >= late
+    if progress.match > receiver.match:
+        receiver.match, receiver.progress_at = progress.match, now
+    return receiver.match < receiver.goal and receiver.progress_at >= stalled_before
 
 
-def _begun(data: bytes) -> tuple[Term, SnapshotMeta]:
+def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
     """Decode a BEGIN part into the leader's term and the metadata. Raises `PeerError` if it is malformed."""
     try:
         term, *meta = unpack_record(data)

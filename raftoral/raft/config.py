@@ -34,7 +34,7 @@ class OnRemoval(Enum):
     STAY = "stay"
 
 
-def _silent(_: str) -> None:
+def _discard(_: str) -> None:
     """Discard a log line."""
 
 
@@ -44,7 +44,7 @@ class Config:
 
     - ``first_beat``: initial phase of the heartbeat timer, in ticks since the last heartbeat. Groups of one node
       that send heartbeats on the same ticks can share frames.
-    - ``chance``: given n, returns a random number from 0 to n - 1. The election timeout is ``election_ticks``
+    - ``random_below``: given n, returns a random number from 0 to n - 1. The election timeout is ``election_ticks``
       plus that many ticks.
     - ``inflight_bytes_max``: limit on unacknowledged bytes per follower; 0 disables it.
     - ``kept_bytes_max``: size of the applied entries that stay in memory, for sending to followers.
@@ -52,7 +52,7 @@ class Config:
     - ``pipelined``: allow taking a `Ready` before the previous one is processed; see `RawNode`.
     - ``check_changes``: validate membership changes when they are proposed. Hosts that validate when they apply
       can turn this off; `RawNode.apply_conf_change` then rejects illegal changes.
-    - ``say``: called with one log line per change of role or membership.
+    - ``log_line``: called with one log line per change of role or membership.
     - ``trace``: records every step.
     """
 
@@ -60,7 +60,7 @@ class Config:
     election_ticks: int
     heartbeat_ticks: int
     first_beat: int = 0
-    chance: Callable[[int], int]
+    random_below: Callable[[int], int]
     message_bytes_max: int = 256 * 1024
     committed_bytes_max: int = 1024 * 1024
     inflight_max: int = 256
@@ -73,7 +73,7 @@ class Config:
     pipelined: bool = False
     check_changes: bool = True
     on_removal: OnRemoval = OnRemoval.HAND_OVER
-    say: Callable[[str], None] = _silent
+    log_line: Callable[[str], None] = _discard
     trace: Tracer | None = None
 
     def __post_init__(self) -> None:

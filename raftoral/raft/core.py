@@ -61,7 +61,7 @@ class Core:
         self.progress: dict[NodeId, Progress] = {}
         self.votes: dict[NodeId, bool] = {}
         self.transferee: NodeId = NOBODY
-        self.leaving = NO_INDEX
+        self.removal_index = NO_INDEX
         """Once this leader is removed, the commit index that the others must reach before it steps down; else 0."""
         self.pending_conf_index = NO_INDEX
         self.uncommitted_bytes = 0
@@ -74,13 +74,13 @@ class Core:
         self.read_states: list[ReadState] = []
         self.appends_due = False
         """In batch mode, whether the next `Ready` must send appends."""
-        self.news_due = False
+        self.commit_due = False
         """Whether a follower could advance its commit index, but no pending append would carry it."""
-        self.awaited = NO_INDEX
+        self.awaited_index = NO_INDEX
         """The last index whose commit a follower may be waiting for. Later commits need no separate message."""
 
         self.election_elapsed = 0
-        self.beat = config.first_beat
+        self.heartbeat_elapsed = config.first_beat
         """Ticks since the last heartbeat. Runs in every role, so that the phase is preserved."""
         self.election_timeout = 0
         self._load(hard_state, Membership.of(conf))
@@ -88,7 +88,7 @@ class Core:
     def _load(self, hard_state: HardState, membership: Membership) -> None:
         """Restore the persisted state and start as a follower."""
         if self.trace is not None:
-            self.trace.begins(self, membership)
+            self.trace.started(self, membership)
         self._set_members(membership, frozenset())
         self.log.commit_to(hard_state.commit)
         self.term, self.vote = hard_state.term, hard_state.vote
@@ -155,7 +155,7 @@ class Core:
         self._reset(term)
         self.leader = leader
         self.role = Role.FOLLOWER
-        self.config.say(f"{self.id} became follower at term {self.term}")
+        self.config.log_line(f"{self.id} became follower at term {self.term}")
         if self.trace is not None:
             self.trace.node("BecomeFollower", self)
 
@@ -165,7 +165,7 @@ class Core:
         self.votes = {}
         self.leader = NOBODY
         self.role = Role.PRE_CANDIDATE
-        self.config.say(f"{self.id} became pre-candidate at term {self.term}")
+        self.config.log_line(f"{self.id} became pre-candidate at term {self.term}")
 
     def become_candidate(self) -> None:
         """Increment the term, become a candidate and vote for this member."""
@@ -173,7 +173,7 @@ class Core:
         self._reset(Term(self.term + 1))
         self.vote = self.id
         self.role = Role.CANDIDATE
-        self.config.say(f"{self.id} became candidate at term {self.term}")
+        self.config.log_line(f"{self.id} became candidate at term {self.term}")
         if self.trace is not None:
             self.trace.node("BecomeCandidate", self)
 
@@ -192,7 +192,7 @@ class Core:
             self.trace.node("BecomeLeader", self)
         # A new leader learns the commit index only by committing an entry of its own term (5.4.2, 8).
         self.append(EntryKind.NORMAL, b"")
-        self.config.say(f"{self.id} became leader at term {self.term}")
+        self.config.log_line(f"{self.id} became leader at term {self.term}")
 
     def _reset(self, term: Term) -> None:
         if self.term != term:
@@ -206,16 +206,16 @@ class Core:
             ]
         self.leader = NOBODY
         self.election_elapsed = 0
-        self.election_timeout = self.config.election_ticks + self.config.chance(
+        self.election_timeout = self.config.election_ticks + self.config.random_below(
             self.config.election_ticks
         )
         self.transferee = NOBODY
-        self.leaving = NO_INDEX
+        self.removal_index = NO_INDEX
         self.votes = {}
         self.pending_conf_index = NO_INDEX
         self.uncommitted_bytes = 0
         self.reads = ReadQueue()
-        self.appends_due = self.news_due = False
+        self.appends_due = self.commit_due = False
         self.progress = {}
         self._set_members(self.membership, frozenset())
 
@@ -223,7 +223,7 @@ class Core:
     def tick(self) -> None:
         """Advance the logical clock by one tick."""
         self.election_elapsed += 1
-        self.beat = (self.beat + 1) % self.config.heartbeat_ticks
+        self.heartbeat_elapsed = (self.heartbeat_elapsed + 1) % self.config.heartbeat_ticks
         if self.role is Role.LEADER:
             self._tick_leader()
         elif (
@@ -239,7 +239,7 @@ class Core:
                 elections.check_quorum(self)
             # Abort a leadership transfer that has not finished within an election timeout.
             self.transferee = NOBODY
-        if self.role is Role.LEADER and self.beat == 0:
+        if self.role is Role.LEADER and self.heartbeat_elapsed == 0:
             replication.broadcast_heartbeat(self)
 
     def campaign(self) -> None:
@@ -262,7 +262,7 @@ class Core:
         if term > self.term:
             self._follow_term(message)
         elif 0 < term < self.term:
-            self._answer_old_term(message)
+            self._respond_to_old_term(message)
             return
         if message.type in _VOTE_REQUESTS:
             elections.on_vote_request(self, message)
@@ -288,7 +288,7 @@ class Core:
             return False
         if not self.in_lease or message.context == elections.TRANSFER:
             return False
-        self.config.say(f"{self.id} ignored {type_.name} from {message.from_}: in lease")
+        self.config.log_line(f"{self.id} ignored {type_.name} from {message.from_}: in lease")
         return True
 
     def _follow_term(self, message: Message) -> None:
@@ -300,7 +300,7 @@ class Core:
             return  # It carries the term that we would campaign in, which we have not entered yet.
         self.become_follower(message.term, message.from_ if type_ in _FROM_LEADER else NOBODY)
 
-    def _answer_old_term(self, message: Message) -> None:
+    def _respond_to_old_term(self, message: Message) -> None:
         """Respond to a message from an older term, so that its sender does not stay stuck there."""
         type_ = message.type
         if type_ is MessageType.HEARTBEAT or type_ is MessageType.APPEND:
@@ -314,24 +314,24 @@ class Core:
     # -------------------------------------------------------------- proposals
     def propose(self, kind: EntryKind, data: bytes, *, quiet: bool = False) -> Index:
         """Append an entry as leader and return its index; see `RawNode.propose`."""
-        self._admit(len(data))
+        self._check_proposal(len(data))
         index = self.append(kind, data, quiet=quiet)
         replication.broadcast_append(self)
         return index
 
-    def _admit(self, size: int) -> None:
+    def _check_proposal(self, size: int) -> None:
         """Raise `NotLeader` or `ProposalDropped` unless a proposal of ``size`` bytes may be appended now."""
         if self.role is not _LEADER:
             raise NotLeader(self.leader or None)
-        if self.leaving or self.id not in self.progress:
+        if self.removal_index or self.id not in self.progress:
             raise ProposalDropped("this node was removed from the group; propose to its new leader")
         if self.transferee:
             raise ProposalDropped(f"leadership is being handed over to node {self.transferee}")
-        waiting = self.uncommitted_bytes
+        uncommitted = self.uncommitted_bytes
         # Always accept an empty proposal, and a proposal of any size if nothing is uncommitted.
-        if waiting and size and waiting + size > self.config.uncommitted_bytes_max:
+        if uncommitted and size and uncommitted + size > self.config.uncommitted_bytes_max:
             raise ProposalDropped(
-                f"{waiting:,} bytes of proposals are not committed yet; slow down"
+                f"{uncommitted:,} bytes of proposals are not committed yet; slow down"
             )
 
     def append(self, kind: EntryKind, data: bytes, *, quiet: bool = False) -> Index:
@@ -341,7 +341,7 @@ class Core:
             self.trace.node("Replicate", self)
         self.log.append(tuple.__new__(Entry, (self.term, index, kind, data)))
         if not quiet:
-            self.awaited = index
+            self.awaited_index = index
         self.uncommitted_bytes += len(data)
         # The leader's own copy counts once it is synced (thesis 10.2.1).
         if not self.config.batch:
@@ -355,7 +355,7 @@ class Core:
         if self.config.check_changes:
             self._check_change(change)
         data = change.encode()
-        self._admit(len(data))
+        self._check_proposal(len(data))
         if self.trace is not None:
             self.trace.change_proposed(self, change)
         self.pending_conf_index = index = self.append(EntryKind.CONF, data)
@@ -386,7 +386,7 @@ class Core:
         if self.trace is not None:
             self.trace.change_applied(self, change.membership)
         self._set_members(change.membership, change.kept)
-        self.config.say(f"{self.id} switched to {self.conf}")
+        self.config.log_line(f"{self.id} switched to {self.conf}")
         if self.role is not Role.LEADER:
             return
         own = self.progress.get(self.id)
@@ -394,16 +394,16 @@ class Core:
             if self.config.on_removal is OnRemoval.STEP_DOWN:
                 self.become_follower(self.term, NOBODY)
             elif self.config.on_removal is OnRemoval.HAND_OVER:
-                self.leaving = self.log.committed
+                self.removal_index = self.log.committed
                 replication.broadcast_heartbeat(self)
             return
-        self.leaving = NO_INDEX
+        self.removal_index = NO_INDEX
         if not self.membership.voters:
             return
         if replication.maybe_commit(self):
             replication.broadcast_commit(self)
         else:
-            replication.send_news(self)
+            replication.send_missing_entries(self)
         replication.release_reads(self)
         if self.transferee not in self.membership.all_voters:
             self.transferee = NOBODY
@@ -417,14 +417,14 @@ class Core:
         for node in sorted(membership.members):
             progress = before.get(node) if node in kept else None
             if progress is None:
-                progress = self._new_progress(node, fresh=bool(kept))
+                progress = self._new_progress(node, is_new=bool(kept))
             progress.is_learner = node in membership.learners
             self.progress[node] = progress
 
-    def _new_progress(self, node: NodeId, *, fresh: bool) -> Progress:
+    def _new_progress(self, node: NodeId, *, is_new: bool) -> Progress:
         config = self.config
         inflights = Inflights(config.inflight_max, config.inflight_bytes_max)
-        if fresh:
+        if is_new:
             # Probe a new member at our last entry. Mark it active, so that it has time to respond before the next
             # quorum check.
             progress = Progress(Index(max(self.log.last, 1)), inflights)

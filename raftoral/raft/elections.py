@@ -39,9 +39,9 @@ def hup(core: Core, campaign: Campaign) -> None:
     if core.is_leader or not core.may_lead or not core.is_promotable:
         return
     if core.log.has_unapplied_conf_change():
-        core.config.say(f"{core.id} cannot campaign: a membership change is not applied yet")
+        core.config.log_line(f"{core.id} cannot campaign: a membership change is not applied yet")
         return
-    core.config.say(f"{core.id} is starting a new election at term {core.term}")
+    core.config.log_line(f"{core.id} is starting a new election at term {core.term}")
     run(core, campaign)
 
 
@@ -49,16 +49,16 @@ def run(core: Core, campaign: Campaign) -> None:
     """Become a candidate or pre-candidate and request a vote from every voter."""
     if campaign is Campaign.PRE_ELECTION:
         core.become_pre_candidate()
-        request, answer = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE
+        request, response = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE
         term = Term(core.term + 1)
     else:
         core.become_candidate()
-        request, answer = MessageType.VOTE, MessageType.VOTE_RESPONSE
+        request, response = MessageType.VOTE, MessageType.VOTE_RESPONSE
         term = core.term
     log_term = core.log.last_term
     for voter in sorted(core.membership.all_voters):
         if voter == core.id:
-            core.send(answer, voter, term=term)
+            core.send(response, voter, term=term)
         else:
             core.send(
                 request,
@@ -76,7 +76,7 @@ def on_vote_request(core: Core, message: Message) -> None:
     Learners vote too: they may have been promoted without having applied the change yet.
     """
     is_pre_vote = message.type is MessageType.PRE_VOTE
-    answer = MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE
+    response = MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE
     may_vote = (
         core.vote == message.from_
         or (core.vote == NOBODY and core.leader == NOBODY)
@@ -84,7 +84,7 @@ def on_vote_request(core: Core, message: Message) -> None:
     )
     if may_vote and core.log.is_up_to_date(message.index, message.log_term):
         # Respond in the request's term, which for a pre-vote is ahead of ours.
-        core.send(answer, message.from_, term=message.term)
+        core.send(response, message.from_, term=message.term)
         if not is_pre_vote:
             core.election_elapsed = 0
             core.vote = message.from_
@@ -94,7 +94,7 @@ def on_vote_request(core: Core, message: Message) -> None:
         can_lead = core.may_lead and core.is_promotable
         commit = NO_INDEX if can_lead else core.log.committed
         core.send(
-            answer,
+            response,
             message.from_,
             reject=True,
             commit=commit,
@@ -154,7 +154,7 @@ def check_quorum(core: Core) -> None:
     active[core.id] = True
     membership = core.membership
     if joint_vote_result(active, membership.voters, membership.outgoing) is not VoteResult.WON:
-        core.config.say(f"{core.id} stepped down to follower since quorum is not active")
+        core.config.log_line(f"{core.id} stepped down to follower since quorum is not active")
         core.become_follower(core.term, NOBODY)
     for node, progress in core.progress.items():
         progress.active = node == core.id

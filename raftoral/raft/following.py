@@ -28,10 +28,10 @@ def step_follower(core: Core, message: Message) -> None:
     """Process a message of the current term as a follower."""
     match message.type:
         case MessageType.APPEND:
-            _hear(core, message)
+            _record_leader(core, message)
             on_append(core, message)
         case MessageType.HEARTBEAT:
-            _hear(core, message)
+            _record_leader(core, message)
             core.log.commit_to(message.commit)
             # The commit index is only needed by a removed leader that is waiting to step down.
             hand_over = core.config.on_removal is OnRemoval.HAND_OVER
@@ -42,7 +42,7 @@ def step_follower(core: Core, message: Message) -> None:
                 context=message.context,
             )
         case MessageType.SNAPSHOT:
-            _hear(core, message)
+            _record_leader(core, message)
             on_snapshot(core, message)
         case MessageType.TIMEOUT_NOW:
             # Skip the pre-vote: the leader requested this election, so it disrupts nothing.
@@ -53,7 +53,7 @@ def step_follower(core: Core, message: Message) -> None:
             pass  # A late response, or a request meant for the leader. The sender will retry.
 
 
-def _hear(core: Core, message: Message) -> None:
+def _record_leader(core: Core, message: Message) -> None:
     core.election_elapsed = 0
     core.leader = message.from_
 

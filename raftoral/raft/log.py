@@ -81,26 +81,26 @@ class RaftLog:
     stored and applied entries that stay in memory. With ``stored_only``, an entry is not applied until it is on
     the local disk; this matters only if `Ready` batches are pipelined.
 
-    ``handed`` and ``applying`` are like `stable` and `applied`, but include the entries of `Ready` batches that
+    ``offered`` and ``applying`` are like `stable` and `applied`, but include the entries of `Ready` batches that
     are still being processed.
     """
 
     __slots__ = (
-        "_kept",
-        "_kept_bytes",
+        "_apply_paused",
+        "_entries",
+        "_entries_bytes",
+        "_entries_first",
         "_kept_bytes_max",
-        "_kept_first",
         "_reader",
         "_stored_only",
-        "_waits",
         "applied",
         "applying",
         "applying_bytes",
         "committed",
-        "handed",
         "last",
+        "offered",
         "pending_snapshot",
-        "snapshot_handed",
+        "snapshot_offered",
         "stable",
     )
 
@@ -112,18 +112,18 @@ class RaftLog:
         self.applied: Index = Index(max(applied, reader.first_index() - 1))
         self.applying: Index = self.applied
         self.applying_bytes = 0
-        self._waits = False
+        self._apply_paused = False
         """Whether the entry after `applying` is too large to be applied along with those in flight."""
         self.committed: Index = self.applied
         self.last: Index = reader.last_index()
         self.stable: Index = self.last
-        self.handed: Index = self.last
+        self.offered: Index = self.last
         self.pending_snapshot: Snapshot | None = None
-        self.snapshot_handed = False
-        # The entries from _kept_first to `last`, in order. Those after `stable` exist only here.
-        self._kept: list[Entry] = []
-        self._kept_first: Index = Index(self.last + 1)
-        self._kept_bytes = 0
+        self.snapshot_offered = False
+        # The entries from `_entries_first` to `last`, in order. Those after `stable` exist only here.
+        self._entries: list[Entry] = []
+        self._entries_first: Index = Index(self.last + 1)
+        self._entries_bytes = 0
         self._kept_bytes_max = kept_bytes_max
         if self.applied > self.last:
             raise CorruptionError(
@@ -139,8 +139,8 @@ class RaftLog:
 
     def term(self, index: Index) -> Term:
         """Return the term at ``index``. Raises `CompactedError` or `MissingError` outside the log."""
-        if self._kept_first <= index <= self.last:
-            return self._kept[index - self._kept_first].term
+        if self._entries_first <= index <= self.last:
+            return self._entries[index - self._entries_first].term
         if index > self.last:
             raise MissingError(index)
         if self.pending_snapshot is not None:
@@ -160,7 +160,7 @@ class RaftLog:
     @property
     def last_term(self) -> Term:
         """The term of the last entry, or of the snapshot if the log is empty."""
-        return self._kept[-1].term if self._kept else self.term(self.last)
+        return self._entries[-1].term if self._entries else self.term(self.last)
 
     def matches(self, index: Index, term: Term) -> bool:
         """Whether the entry at ``index`` is known and has this term."""
@@ -171,8 +171,8 @@ class RaftLog:
 
     def is_up_to_date(self, index: Index, term: Term) -> bool:
         """Whether a log ending at (index, term) is at least as up to date as this one (5.4.1)."""
-        own = self.last_term
-        return term > own or (term == own and index >= self.last)
+        local_term = self.last_term
+        return term > local_term or (term == local_term and index >= self.last)
 
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the last index up to ``index`` whose term is at most ``term``, and that index's term.
@@ -182,11 +182,11 @@ class RaftLog:
         """
         while index > 0:
             try:
-                own = self.term(index)
+                local_term = self.term(index)
             except LookupError:
                 return index, Term(0)
-            if own <= term:
-                return index, own
+            if local_term <= term:
+                return index, local_term
             index = Index(index - 1)
         return index, Term(0)
 
@@ -199,21 +199,21 @@ class RaftLog:
             return ()
         if high > self.last + 1:
             raise MissingError(high - 1)
-        if low >= self._kept_first:
-            begin = low - self._kept_first
+        if low >= self._entries_first:
+            offset = low - self._entries_first
             if high == low + 1:
-                return (self._kept[begin],)
-            return _cut(self._kept[begin : high - self._kept_first], bytes_max)
+                return (self._entries[offset],)
+            return _limit_size(self._entries[offset : high - self._entries_first], bytes_max)
         if low < self.first_index():
             raise CompactedError(low)
-        stored = self._reader.entries(low, Index(min(high, self._kept_first)), bytes_max)
-        if low + len(stored) < self._kept_first or high <= self._kept_first:
+        stored = self._reader.entries(low, Index(min(high, self._entries_first)), bytes_max)
+        if low + len(stored) < self._entries_first or high <= self._entries_first:
             return stored
-        return _cut((*stored, *self._kept[: high - self._kept_first]), bytes_max)
+        return _limit_size((*stored, *self._entries[: high - self._entries_first]), bytes_max)
 
     def unstable(self) -> tuple[Entry, ...]:
         """Return the entries that are neither stored nor being written."""
-        return tuple(self._kept[self.handed + 1 - self._kept_first :])
+        return tuple(self._entries[self.offered + 1 - self._entries_first :])
 
     def appliable(self, bytes_max: int) -> Index:
         """Return the last index that may be applied now, or `applying` if there is nothing to apply.
@@ -221,13 +221,13 @@ class RaftLog:
         Applying pauses while a snapshot is pending, and while the entries in flight reach ``bytes_max`` or the
         next entry would exceed it.
         """
-        if self.pending_snapshot is not None or self._waits:
+        if self.pending_snapshot is not None or self._apply_paused:
             return self.applying
         if 0 < bytes_max <= self.applying_bytes:
             return self.applying
-        return max(self._ripe(), self.applying)
+        return max(self._apply_limit(), self.applying)
 
-    def _ripe(self) -> Index:
+    def _apply_limit(self) -> Index:
         """Return the last index that may be applied, ignoring size limits."""
         return min(self.committed, self.stable) if self._stored_only else self.committed
 
@@ -257,8 +257,8 @@ class RaftLog:
     # -------------------------------------------------------------- appending
     def append(self, entry: Entry) -> None:
         """Append ``entry`` to the log."""
-        self._kept.append(entry)
-        self._kept_bytes += len(entry.data) + ENTRY_OVERHEAD_BYTES
+        self._entries.append(entry)
+        self._entries_bytes += len(entry.data) + ENTRY_OVERHEAD_BYTES
         self.last = entry.index
 
     def maybe_append(
@@ -275,7 +275,7 @@ class RaftLog:
             return None
         last_new = Index(prev_index + len(entries))
         if prev_index < self.last:
-            entries = self._new_part(entries)
+            entries = self._skip_matching(entries)
         if entries:
             self._replace_from(entries)
         if commit > self.committed:
@@ -297,9 +297,9 @@ class RaftLog:
     def restore(self, snapshot: Snapshot) -> None:
         """Discard all entries in favour of ``snapshot``, which stays pending until it is installed."""
         index = snapshot.meta.index
-        self.pending_snapshot, self.snapshot_handed = snapshot, False
-        self._kept, self._kept_bytes, self._kept_first = [], 0, Index(index + 1)
-        self.committed = self.last = self.stable = self.handed = index
+        self.pending_snapshot, self.snapshot_offered = snapshot, False
+        self._entries, self._entries_bytes, self._entries_first = [], 0, Index(index + 1)
+        self.committed = self.last = self.stable = self.offered = index
 
     @property
     def storage_is_ahead(self) -> bool:
@@ -307,27 +307,27 @@ class RaftLog:
         return self._reader.first_index() - 1 > self.applied
 
     # -------------------------------------------------------------- feedback from the host
-    def hand_out(self, committed: Sequence[Entry]) -> None:
+    def mark_offered(self, committed: Sequence[Entry]) -> None:
         """Record that a `Ready` now holds all unstable entries, and ``committed`` for applying."""
-        self.handed = self.last
-        self.snapshot_handed = self.pending_snapshot is not None
+        self.offered = self.last
+        self.snapshot_offered = self.pending_snapshot is not None
         if committed:
             self.applying = committed[-1].index
             if self._stored_only:
                 self.applying_bytes += _size(committed)
-                self._waits = self.applying < self._ripe()
+                self._apply_paused = self.applying < self._apply_limit()
 
     def stored_to(self, index: Index, term: Term) -> None:
         """Mark the entries up to ``index`` as stable, unless they have been replaced since."""
         if index > self.stable and self.matches(index, term):
             self.stable = index
-            self.handed = max(self.handed, index)
+            self.offered = max(self.offered, index)
 
     def snapshot_installed(self, index: Index) -> None:
         """Record that the snapshot at ``index`` is on disk and in the state machine."""
         pending = self.pending_snapshot
         if pending is not None and pending.meta.index == index:
-            self.pending_snapshot, self.snapshot_handed = None, False
+            self.pending_snapshot, self.snapshot_offered = None, False
         self.applied = max(self.applied, index)
         self.applying = max(self.applying, index)
 
@@ -338,61 +338,61 @@ class RaftLog:
         """
         assert self.applied <= index <= self.committed, (self.applied, index, self.committed)
         self.applied = index
-        self._waits = False
+        self._apply_paused = False
         if index < self.applying:
             self.applying_bytes = max(0, self.applying_bytes - size)
         else:
             self.applying, self.applying_bytes = index, 0
-        if self._kept_bytes <= self._kept_bytes_max:
+        if self._entries_bytes <= self._kept_bytes_max:
             return
-        free = min(index, self.stable) + 1 - self._kept_first
+        evictable = min(index, self.stable) + 1 - self._entries_first
         count = 0
         # Evict an extra eighth, so that most calls have nothing to evict.
-        while count < free and 8 * self._kept_bytes > 7 * self._kept_bytes_max:
-            self._kept_bytes -= len(self._kept[count].data) + ENTRY_OVERHEAD_BYTES
+        while count < evictable and 8 * self._entries_bytes > 7 * self._kept_bytes_max:
+            self._entries_bytes -= len(self._entries[count].data) + ENTRY_OVERHEAD_BYTES
             count += 1
         if count:
-            del self._kept[:count]
-            self._kept_first = Index(self._kept_first + count)
+            del self._entries[:count]
+            self._entries_first = Index(self._entries_first + count)
 
-    def _new_part(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        for at, entry in enumerate(entries):
+    def _skip_matching(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+        for offset, entry in enumerate(entries):
             if not self.matches(entry.index, entry.term):
-                return entries[at:]
+                return entries[offset:]
         return ()
 
     def _replace_from(self, entries: tuple[Entry, ...]) -> None:
         index = entries[0].index
         if index <= self.last:
-            self._cut_off(index)
-        self._kept += entries
-        self._kept_bytes += _size(entries)
+            self._truncate(index)
+        self._entries += entries
+        self._entries_bytes += _size(entries)
         self.last = entries[-1].index
 
-    def _cut_off(self, index: Index) -> None:
+    def _truncate(self, index: Index) -> None:
         """Discard the entries from ``index`` onwards."""
         if index <= self.committed:
             raise CorruptionError(f"a leader replaces entry {index}, which is committed")
-        if index < self._kept_first:
-            self._kept, self._kept_bytes, self._kept_first = [], 0, index
+        if index < self._entries_first:
+            self._entries, self._entries_bytes, self._entries_first = [], 0, index
         else:
-            at = index - self._kept_first
-            self._kept_bytes -= _size(self._kept[at:])
-            del self._kept[at:]
+            offset = index - self._entries_first
+            self._entries_bytes -= _size(self._entries[offset:])
+            del self._entries[offset:]
         self.stable = Index(min(self.stable, index - 1))
-        self.handed = Index(min(self.handed, index - 1))
+        self.offered = Index(min(self.offered, index - 1))
 
 
-def _cut(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:
+def _limit_size(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:
     """Return the longest prefix of ``entries`` within ``bytes_max``, but at least one entry."""
-    taken: list[Entry] = []
-    room = bytes_max
+    selected: list[Entry] = []
+    remaining = bytes_max
     for entry in entries:
-        room -= len(entry.data) + ENTRY_OVERHEAD_BYTES
-        if room < 0 and taken:
+        remaining -= len(entry.data) + ENTRY_OVERHEAD_BYTES
+        if remaining < 0 and selected:
             break
-        taken.append(entry)
-    return tuple(taken)
+        selected.append(entry)
+    return tuple(selected)
 
 
 def _size(entries: Sequence[Entry]) -> int:

@@ -92,7 +92,7 @@ class Membership:
         """Change at most one voter, without a joint configuration."""
         if self.is_joint:
             raise ConfChangeError("can't apply simple config change in joint config")
-        change = _changed(self, changes)
+        change = _apply_changes(self, changes)
         if len(self.voters ^ change.membership.voters) > 1:
             raise ConfChangeError("more than one voter changed without entering joint config")
         return change
@@ -103,7 +103,7 @@ class Membership:
             raise ConfChangeError("config is already joint")
         if not self.voters:
             raise ConfChangeError("can't make a zero-voter config joint")
-        change = _changed(replace(self, outgoing=self.voters), changes)
+        change = _apply_changes(replace(self, outgoing=self.voters), changes)
         return replace(change, membership=replace(change.membership, auto_leave=auto_leave))
 
     def leave_joint(self) -> Change:
@@ -150,8 +150,8 @@ class _Draft:
             self.voters.discard(node)
             self.learners_next.discard(node)
             # A voter of the outgoing configuration becomes a learner only when the joint one is left.
-            later = node in self.before.outgoing
-            (self.learners_next if later else self.learners).add(node)
+            is_outgoing = node in self.before.outgoing
+            (self.learners_next if is_outgoing else self.learners).add(node)
 
     def remove(self, node: NodeId) -> None:
         self.voters.discard(node)
@@ -171,7 +171,7 @@ class _Draft:
         return Change(after, frozenset(self.kept))
 
 
-def _changed(before: Membership, changes: Iterable[tuple[ConfOp, NodeId]]) -> Change:
+def _apply_changes(before: Membership, changes: Iterable[tuple[ConfOp, NodeId]]) -> Change:
     draft = _Draft(before)
     for op, node in changes:
         if node == NOBODY:

@@ -139,7 +139,7 @@ class RawNode:
         self._core = Core(config, log, applied)
         self._hard_state = self._core.hard_state
         self._soft_state = SoftState(NOBODY, Role.FOLLOWER)
-        self._taken: Ready | None = None
+        self._pending_ready: Ready | None = None
         self._loopback: list[Message] = []
 
     # -------------------------------------------------------------- state
@@ -200,7 +200,7 @@ class RawNode:
         core = self._core
         return (
             core.role is _LEADER
-            and not (core.transferee or core.leaving)
+            and not (core.transferee or core.removal_index)
             and all(
                 node == core.id
                 or (each.active and each.commit_known == core.log.last and each.state is _REPLICATE)
@@ -218,7 +218,7 @@ class RawNode:
         self._core.may_lead = value
 
     @property
-    def leaderless(self) -> float:
+    def timeouts_without_leader(self) -> float:
         """Time since this member last heard from a leader or voted, as a fraction of its election timeout."""
         return self._core.election_elapsed / self._core.election_timeout
 
@@ -261,7 +261,7 @@ class RawNode:
     def step(self, message: Message) -> None:
         """Process a message from a peer. Raises `PeerError` if no correct peer could have sent it."""
         # A removed member may still respond with a higher term, which must not depose the leader.
-        if message.from_ not in self._core.progress and message.type in _ANSWERS:
+        if message.from_ not in self._core.progress and message.type in _RESPONSES:
             return
         if message.term - self._core.term > TERM_JUMP_MAX and self._core.term:
             raise PeerError(f"term {message.term} is too far ahead of {self._core.term}")
@@ -310,7 +310,7 @@ class RawNode:
         else:
             core.send(MessageType.READ_INDEX, core.leader, term=NO_TERM, context=context)
 
-    def tell_commit(self, node: NodeId) -> None:
+    def send_commit(self, node: NodeId) -> None:
         """As the leader, send ``node`` the commit index in the next `Ready`, even if there are no entries."""
         if self.is_leader:
             replication.send_commit(self._core, node)
@@ -362,25 +362,25 @@ class RawNode:
         )
 
     # -------------------------------------------------------------- output
-    def has_ready(self, *, news: bool = True) -> bool:
+    def has_ready(self, *, announce_commit: bool = True) -> bool:
         """Whether `ready` would return any work. Always False between `ready` and `advance`.
 
-        In batch mode, announcing a new commit index can be deferred by passing False for ``news``. The commit
-        index then does not count as work, and `ready` sends it only along with entries, or if it may commit a
-        membership change.
+        In batch mode, announcing a new commit index can be deferred by passing False for ``announce_commit``. The
+        commit index then does not count as work, and `ready` sends it only along with entries, or if it may
+        commit a membership change.
         """
         core = self._core
         log = core.log
-        return self._taken is None and bool(
+        return self._pending_ready is None and bool(
             core.messages
             or core.messages_after_sync
             or core.loopback
             or core.appends_due
-            or (news and core.news_due)
+            or (announce_commit and core.commit_due)
             or core.reads.needs_round
             or core.read_states
-            or log.last > log.handed
-            or (log.pending_snapshot is not None and not log.snapshot_handed)
+            or log.last > log.offered
+            or (log.pending_snapshot is not None and not log.snapshot_offered)
             or (
                 log.committed > log.applying
                 and log.appliable(core.config.committed_bytes_max) > log.applying
@@ -395,31 +395,31 @@ class RawNode:
         """Whether the next `Ready` will need a sync. A further proposal can still make it need one."""
         core = self._core
         term, vote, _ = self._hard_state
-        return core.log.last > core.log.handed or core.term != term or core.vote != vote
+        return core.log.last > core.log.offered or core.term != term or core.vote != vote
 
     @property
-    def has_news(self) -> bool:
+    def has_unsent_commit(self) -> bool:
         """Whether followers are waiting for a commit index that no append has carried yet."""
-        return self._core.news_due
+        return self._core.commit_due
 
-    def ready(self, *, news: bool = True) -> Ready:
+    def ready(self, *, announce_commit: bool = True) -> Ready:
         """Return the pending work. Call `advance` after processing it.
 
-        For ``news``, see `has_ready`.
+        For ``announce_commit``, see `has_ready`.
         """
-        assert self._taken is None, "the last Ready was not advanced"
+        assert self._pending_ready is None, "the last Ready was not advanced"
         core = self._core
         log = core.log
         if core.role is _LEADER:
             # A member that is being removed must be sent the commit index now; later it gets no messages.
-            if core.news_due and (news or core.pending_conf_index > log.applied):
+            if core.commit_due and (announce_commit or core.pending_conf_index > log.applied):
                 core.appends_due = True
             if core.appends_due or core.reads.needs_round:
                 replication.flush(core)
-        entries = log.unstable() if log.last > log.handed else ()
+        entries = log.unstable() if log.last > log.offered else ()
         term, vote, commit = self._hard_state
-        vouched = core.term != term or core.vote != vote
-        hard_state = core.hard_state if vouched or log.committed != commit else None
+        term_or_vote_changed = core.term != term or core.vote != vote
+        hard_state = core.hard_state if term_or_vote_changed or log.committed != commit else None
         soft_state = self._soft_state
         if core.leader != soft_state.leader or core.role is not soft_state.role:
             soft_state = SoftState(core.leader, core.role)
@@ -427,31 +427,32 @@ class RawNode:
         fields = (  # Positional, because keywords take three times as long.
             hard_state,
             None if soft_state is self._soft_state else soft_state,
-            None if log.snapshot_handed else log.pending_snapshot,
+            None if log.snapshot_offered else log.pending_snapshot,
             entries,
             committed,
             core.messages,
             core.messages_after_sync,
             core.read_states,
-            vouched or bool(entries),  # The commit index alone needs no sync: it can be relearned.
+            term_or_vote_changed
+            or bool(entries),  # The commit index alone needs no sync: it can be relearned.
             core.term,
             (log.last, log.last_term) if log.last > log.stable else None,
         )
         ready = tuple.__new__(Ready, fields)
-        log.hand_out(committed)
+        log.mark_offered(committed)
         core.messages, core.messages_after_sync, core.read_states = [], [], []
         if core.loopback or self._loopback:
             self._loopback, core.loopback = core.loopback, []
         self._hard_state, self._soft_state = hard_state or self._hard_state, soft_state
         if not core.config.pipelined:
-            self._taken = ready
+            self._pending_ready = ready
         if core.trace is not None:
             core.trace.node("Ready", core)
         return ready
 
     def advance(self) -> None:
         """Report that the last `Ready` has been stored, synced and applied."""
-        ready, self._taken = self._taken, None
+        ready, self._pending_ready = self._pending_ready, None
         assert ready is not None, "advance follows ready"
         for message in self._loopback:
             self._core.step(message)
@@ -481,7 +482,7 @@ class RawNode:
             self._core.applied_to(committed[-1].index, len(committed), size)
 
 
-_ANSWERS: Final = frozenset(
+_RESPONSES: Final = frozenset(
     {
         MessageType.APPEND_RESPONSE,
         MessageType.HEARTBEAT_RESPONSE,

@@ -147,14 +147,14 @@ class Progress:
             if entries:
                 self.next = Index(self.next + len(entries))
                 self.inflights.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
-            # While the window is full, only an empty probe is sent: see `may_carry`.
+            # While the window is full, only an empty probe is sent: see `may_send_entries`.
             self.paused = self.inflights.full
         elif entries:
             self.paused = True
         self.commit_sent = commit
 
     @property
-    def may_carry(self) -> bool:
+    def may_send_entries(self) -> bool:
         """Whether an append to this follower may carry entries.
 
         While the window is full only empty appends are sent, so that a follower whose responses were all lost
@@ -176,7 +176,7 @@ class Progress:
         self.paused = False
         return True
 
-    def step_back(self, rejected: Index, hint: Index) -> bool:
+    def maybe_decrease(self, rejected: Index, hint: Index) -> bool:
         """Decrease `next` after a rejected append. Return False if the rejection is stale.
 
         ``rejected`` is the index before the rejected entries, and ``hint`` is where the logs may match.

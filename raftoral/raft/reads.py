@@ -54,7 +54,7 @@ class ReadQueue:
         self._waiting.append((self._round + 1, commit, request))
         self.needs_round = True
 
-    def begin_round(self, leader: NodeId) -> bytes:
+    def start_round(self, leader: NodeId) -> bytes:
         """Start a round, acknowledge it for the leader, and return the context for its heartbeats."""
         self._round += 1
         self.needs_round = False

@@ -43,8 +43,8 @@ def broadcast_commit(core: Core) -> None:
         broadcast_append(core)
         return
     for node, progress in core.progress.items():
-        if progress.commit_sent < core.awaited and node != core.id:
-            core.news_due = True
+        if progress.commit_sent < core.awaited_index and node != core.id:
+            core.commit_due = True
 
 
 def send_commit(core: Core, node: NodeId) -> None:
@@ -54,7 +54,7 @@ def send_commit(core: Core, node: NodeId) -> None:
         send_append(core, node, progress)
 
 
-def send_news(core: Core) -> None:
+def send_missing_entries(core: Core) -> None:
     """Send entries to the followers that are missing some, and nothing to the others."""
     if core.config.batch:
         core.appends_due = True
@@ -70,9 +70,9 @@ def flush(core: Core) -> None:
         broadcast_heartbeat(core)
     if not core.appends_due:
         return
-    core.appends_due = core.news_due = False
+    core.appends_due = core.commit_due = False
     last, commit = core.log.last, core.log.committed
-    if last > core.log.handed:
+    if last > core.log.offered:
         core.send(_APPEND_RESPONSE, core.id, index=last)
     for node, progress in core.progress.items():
         if node == core.id:
@@ -96,11 +96,11 @@ def send_append(
     if progress.is_paused:
         return False
     log = core.log
-    before = Index(progress.next - 1)
+    prev_index = Index(progress.next - 1)
     entries: Sequence[Entry] = ()
     try:
-        before_term = log.term(before)
-        if before < log.last and progress.may_carry:
+        prev_term = log.term(prev_index)
+        if prev_index < log.last and progress.may_send_entries:
             end = Index(log.last + 1)
             entries = log.slice(progress.next, end, core.config.message_bytes_max)
     except LookupError:
@@ -110,8 +110,8 @@ def send_append(
     core.send(
         MessageType.APPEND,
         node,
-        index=before,
-        log_term=before_term,
+        index=prev_index,
+        log_term=prev_term,
         entries=tuple(entries),
         commit=log.committed,
     )
@@ -128,7 +128,7 @@ def send_snapshot(core: Core, node: NodeId, progress: Progress) -> bool:
     except SnapshotNotReadyError:
         return False
     progress.become_snapshot(snapshot.meta.index)
-    core.config.say(f"{core.id} sent snapshot {snapshot.meta.index} to {node}")
+    core.config.log_line(f"{core.id} sent snapshot {snapshot.meta.index} to {node}")
     core.send(MessageType.SNAPSHOT, node, snapshot=snapshot)
     return True
 
@@ -136,7 +136,7 @@ def send_snapshot(core: Core, node: NodeId, progress: Progress) -> bool:
 def broadcast_heartbeat(core: Core) -> None:
     """Send a heartbeat to every follower, carrying the current read round."""
     reads = core.reads
-    context = reads.begin_round(core.id) if reads.needs_round else reads.context()
+    context = reads.start_round(core.id) if reads.needs_round else reads.context()
     for node, progress in core.progress.items():
         if node != core.id:
             # Cap the commit index at match: the follower's later entries may be from another leader.
@@ -174,7 +174,7 @@ def on_append_rejected(core: Core, progress: Progress, message: Message) -> None
     hint = message.reject_hint
     if message.log_term > 0:
         hint, _ = core.log.find_conflict_by_term(hint, message.log_term)
-    if progress.step_back(message.index, hint):
+    if progress.maybe_decrease(message.index, hint):
         if progress.state is ProgressState.REPLICATE:
             progress.become_probe()
         send_append(core, message.from_, progress)
@@ -203,7 +203,7 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
         broadcast_commit(core)
     elif not is_own and progress.can_bump_commit(core.log.committed):
         if core.config.batch:
-            core.news_due = core.news_due or progress.commit_sent < core.awaited
+            core.commit_due = core.commit_due or progress.commit_sent < core.awaited_index
         else:
             send_append(core, message.from_, progress)
     if is_own:
@@ -221,12 +221,12 @@ def maybe_commit(core: Core) -> bool:
     match = {node: progress.match for node, progress in core.progress.items()}
     index = joint_commit_index(match, core.membership.voters, core.membership.outgoing)
     # Only entries of the current term are committed by counting replicas (Raft paper 5.4.2).
-    more = index > core.log.committed and core.log.matches(index, core.term)
-    if more:
+    advanced = index > core.log.committed and core.log.matches(index, core.term)
+    if advanced:
         core.log.commit_to(index)
     if core.trace is not None:
         core.trace.node("Commit", core)
-    return more
+    return advanced
 
 
 def on_heartbeat_response(core: Core, progress: Progress, message: Message) -> None:
@@ -240,7 +240,7 @@ def on_heartbeat_response(core: Core, progress: Progress, message: Message) -> N
     if message.context:
         core.reads.acknowledge(message.from_, message.context)
         release_reads(core)
-    if core.leaving:
+    if core.removal_index:
         leave(core)
 
 
@@ -251,11 +251,11 @@ def leave(core: Core) -> None:
     """
     known = {node: progress.commit_known for node, progress in core.progress.items()}
     membership = core.membership
-    if joint_commit_index(known, membership.voters, membership.outgoing) < core.leaving:
+    if joint_commit_index(known, membership.voters, membership.outgoing) < core.removal_index:
         return
     last = core.log.last
     for node in sorted(membership.all_voters):
-        if core.progress[node].match == last and known[node] >= core.leaving:
+        if core.progress[node].match == last and known[node] >= core.removal_index:
             core.send(MessageType.TIMEOUT_NOW, node)
             break
     core.become_follower(core.term, NOBODY)
@@ -287,7 +287,7 @@ def serve_read(core: Core, request: ReadRequest) -> None:
         # Until an entry of this term commits, the commit index may be stale (Raft paper 8).
         core.reads.early.append(request)
     elif core.membership.is_singleton(core.id):
-        _answer_read(core, core.log.committed, request)
+        _respond_to_read(core, core.log.committed, request)
     else:
         core.reads.add(request, core.log.committed)
         if not core.config.batch:
@@ -308,15 +308,15 @@ def release_reads(core: Core) -> None:
     membership = core.membership
     confirmed = joint_commit_index(core.reads.acknowledged, membership.voters, membership.outgoing)
     for index, request in core.reads.release(confirmed):
-        _answer_read(core, index, request)
+        _respond_to_read(core, index, request)
 
 
-def _answer_read(core: Core, index: Index, request: ReadRequest) -> None:
+def _respond_to_read(core: Core, index: Index, request: ReadRequest) -> None:
     if request.requester == core.id:
         core.read_states.append(ReadState(index, request.context))
     else:
         # The reader waits for this index to commit, even if it belongs to a quiet entry.
-        core.awaited = max(core.awaited, index)
+        core.awaited_index = max(core.awaited_index, index)
         if core.config.batch:
             send_commit(core, request.requester)
         core.send(

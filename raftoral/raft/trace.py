@@ -64,10 +64,10 @@ class Tracer:
         self._stored: dict[NodeId, list[list[str]]] = {}
         """Each node's configuration at its last `Ready`, which is the initial state after a restart."""
         self._restarting: set[NodeId] = set()
-        self._left_out: set[tuple[NodeId, NodeId, Term]] = set()
+        self._omitted: set[tuple[NodeId, NodeId, Term]] = set()
         """The (voter, candidate, term) of each vote request that was omitted."""
 
-    def begins(self, core: Core, membership: Membership) -> None:
+    def started(self, core: Core, membership: Membership) -> None:
         """Write a member's initial state or, if it was traced before, mark it as restarting."""
         if core.id in self._stored:
             self._restarting.add(core.id)
@@ -90,7 +90,7 @@ class Tracer:
 
     def sent(self, core: Core, message: Message) -> None:
         """Write that ``message`` was queued. An append also records the sender's own progress."""
-        if message.type not in _EVENTS or self._is_left_out(core.id, message.to, message):
+        if message.type not in _EVENTS or self._is_omitted(core.id, message.to, message):
             return
         is_append = _EVENTS[message.type][0] == "MsgApp"
         own = core.progress.get(core.id) if is_append else None
@@ -101,21 +101,21 @@ class Tracer:
 
     def received(self, core: Core, message: Message) -> None:
         """Write that ``message`` was received. Call this before the message changes any state."""
-        if message.type not in _EVENTS or self._is_left_out(message.from_, core.id, message):
+        if message.type not in _EVENTS or self._is_omitted(message.from_, core.id, message):
             return
         if (
             message.type is MessageType.VOTE
             and message.term == core.term
             and core.vote == NOBODY != core.leader
         ):
-            self._left_out.add((core.id, message.from_, message.term))
+            self._omitted.add((core.id, message.from_, message.term))
             return
         self._event(f"Receive{_EVENTS[message.type][1]}", core, msg=_message(message))
 
-    def _is_left_out(self, voter: NodeId, candidate: NodeId, message: Message) -> bool:
+    def _is_omitted(self, voter: NodeId, candidate: NodeId, message: Message) -> bool:
         """Return whether ``message`` is the response to an omitted vote request."""
-        is_answer = message.type is MessageType.VOTE_RESPONSE
-        return is_answer and (voter, candidate, message.term) in self._left_out
+        is_response = message.type is MessageType.VOTE_RESPONSE
+        return is_response and (voter, candidate, message.term) in self._omitted
 
     def change_proposed(self, core: Core, change: ConfChange) -> None:
         """Write a proposed membership change, unless it only leaves a joint configuration."""

@@ -35,12 +35,12 @@ NODE_LIFETIME: Final = timedelta(days=365)
 BACKDATED: Final = timedelta(minutes=10)
 """Certificates are valid from shortly before they are issued, to tolerate slow clocks."""
 
-ALWAYS: Final = ("localhost", "127.0.0.1", "::1")
+DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """Hosts included in every certificate, so that nodes on the same machine can reach each other."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class CertificateInfo:
     """A certificate's node name (None unless it names exactly one node), expiry time and serial number."""
 
     node: str | None
@@ -69,7 +69,7 @@ def create_authority(
     )
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     certificate = (
-        _begun(name, name, key.public_key(), now, now + CA_LIFETIME)
+        _builder(name, name, key.public_key(), now, now + CA_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(issues=True), critical=True)
         .add_extension(identifier, critical=False)
@@ -92,16 +92,16 @@ def issue(
 ) -> Path:
     """Issue a key and a certificate for the node named ``node``, and return their folder.
 
-    ``hosts`` are the names and addresses by which others join the node, in addition to `ALWAYS`. With ``scopes``,
-    the certificate is for an API client instead, and no node accepts it from a peer.
+    ``hosts`` are the names and addresses by which others join the node, in addition to `DEFAULT_HOSTS`. With
+    ``scopes``, the certificate is for an API client instead, and no node accepts it from a peer.
 
     Raises `UsageError` if a name or host is invalid, if ``folder`` has no CA, or if the node already has a
     certificate and ``force`` is not set.
     """
     alternatives: list[x509.GeneralName] = [x509.DNSName(dns_name(checked_name(node)))]
-    alternatives += [_host(each) for each in dict.fromkeys((*ALWAYS, *hosts))]
-    own = folder / node
-    key_path, path = own / "node.key", own / "node.crt"
+    alternatives += [_host(each) for each in dict.fromkeys((*DEFAULT_HOSTS, *hosts))]
+    node_folder = folder / node
+    key_path, path = node_folder / "node.key", node_folder / "node.crt"
     authority_key, authority = _load_authority(folder, now)
     refuse_to_replace((key_path, path), force)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -115,7 +115,7 @@ def issue(
         )
     units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, each) for each in scopes]
     certificate = (
-        _begun(
+        _builder(
             x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, node)]),
             authority.subject,
             key.public_key(),
@@ -132,22 +132,24 @@ def issue(
     )
     write(key_path, _pem(key), 0o600)
     write(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-    write(own / "ca.crt", authority.public_bytes(serialization.Encoding.PEM), 0o644)
-    return own
+    write(node_folder / "ca.crt", authority.public_bytes(serialization.Encoding.PEM), 0o644)
+    return node_folder
 
 
-def inspect(path: str | Path) -> Seen:
+def inspect(path: str | Path) -> CertificateInfo:
     """Summarize the first certificate in a file. Raises `UsageError` if the file has none."""
     certificate = _load_certificate(Path(path))
     names: list[str] = []
     with suppress(x509.ExtensionNotFound):
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         names = found.value.get_values_for_type(x509.DNSName)
-    return Seen(node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}")
+    return CertificateInfo(
+        node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}"
+    )
 
 
 # ------------------------------------------------------------------ certificates
-def _begun(
+def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
@@ -245,9 +247,9 @@ def read(path: Path) -> bytes:
 
 def refuse_to_replace(paths: Sequence[Path], force: bool) -> None:
     """Raise `UsageError` if any of the files exists, unless ``force`` is set."""
-    there = [path for path in paths if path.exists()]
-    if there and not force:
-        raise UsageError(f"{there[0]} is there already; say --force to replace it for good")
+    existing = [path for path in paths if path.exists()]
+    if existing and not force:
+        raise UsageError(f"{existing[0]} is there already; say --force to replace it for good")
 
 
 def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:

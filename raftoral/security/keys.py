@@ -57,7 +57,7 @@ class KeyRing:
 
     def __init__(self, path: str | Path) -> None:
         self._path = Path(path)
-        self._seen: tuple[int, ...] = ()
+        self._file_stamp: tuple[int, ...] = ()
         self._keyed: dict[bytes, hmac.HMAC] = {}
         self._salts: dict[bytes, Iterator[bytes]] = {}
         """For each key, an iterator that yields its id and current salt as often as the salt may still be used."""
@@ -95,18 +95,18 @@ class KeyRing:
         """Return ``data`` decrypted. Raises `CodecFailed` if its key is missing or the data was modified."""
         from cryptography.exceptions import InvalidTag
 
-        head, name = data[:HEAD_BYTES], data[:ID_BYTES]
+        head, key_id = data[:HEAD_BYTES], data[:ID_BYTES]
         self._refresh()
-        if name not in self._keys:
+        if key_id not in self._keys:
             raise CodecFailed(
-                f"a value is encrypted with key {name.hex()}, which is not in {self._path}; add it "
+                f"a value is encrypted with key {key_id.hex()}, which is not in {self._path}; add it "
                 f"with `raftoral keys merge {self._path} OTHER`, where OTHER is a key file that has it"
             )
         try:
             cipher = self._cipher(head[: ID_BYTES + NONCE_BYTES])
             return cipher.decrypt(head[-NONCE_BYTES:], data[HEAD_BYTES:], head)
         except (InvalidTag, ValueError):
-            raise CodecFailed(f"an encrypted value or its key {name.hex()} is damaged") from None
+            raise CodecFailed(f"an encrypted value or its key {key_id.hex()} is damaged") from None
 
     def digest(self, data: bytes) -> bytes:
         """Return the HMAC-SHA256 of ``data``, using a key that rotation does not change."""
@@ -133,15 +133,15 @@ class KeyRing:
     def _refresh(self) -> None:
         try:
             stat = self._path.stat()
-            seen = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
-            if seen == self._seen:
+            file_stamp = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+            if file_stamp == self._file_stamp:
                 return
             digest_key, keys = _read(self._path)
         except (OSError, UsageError):
             raise CodecFailed(f"cannot read the keys in {self._path}; put the file back") from None
         if digest_key != self._digest_key:
             raise CodecFailed(f"{self._path} holds another key ring now; put the right one back")
-        self._seen, self._keys, self._ciphers = seen, keys, {}
+        self._file_stamp, self._keys, self._ciphers = file_stamp, keys, {}
 
 
 @cache
@@ -162,10 +162,10 @@ def rotate_ring(path: Path) -> str:
     """Append a new key and return its id. The existing keys are kept."""
     with _locked(path) as real:
         digest_key, keys = _read(real)
-        while (name := os.urandom(ID_BYTES)) in keys:
+        while (key_id := os.urandom(ID_BYTES)) in keys:
             pass
-        _replace(real, digest_key, {**keys, name: os.urandom(KEY_BYTES)})
-    return name.hex()
+        _replace(real, digest_key, {**keys, key_id: os.urandom(KEY_BYTES)})
+    return key_id.hex()
 
 
 def merge_rings(path: Path, other: Path) -> list[str]:
@@ -179,19 +179,21 @@ def merge_rings(path: Path, other: Path) -> list[str]:
         digest_key, keys = _read(real)
         if digest_key != their_digest_key:
             raise UsageError(f"{other} is from another `raftoral keys create` than {path}")
-        if differ := [name for name, key in theirs.items() if keys.get(name, key) != key]:
+        if conflicts := [key_id for key_id, key in theirs.items() if keys.get(key_id, key) != key]:
             raise UsageError(
-                f"key {differ[0].hex()} differs in {path} and {other}; one of them is damaged"
+                f"key {conflicts[0].hex()} differs in {path} and {other}; one of them is damaged"
             )
         order, before = [*keys], len(keys)
-        for name in reversed(theirs):
-            if name in keys:
-                before = order.index(name)
+        for key_id in reversed(theirs):
+            if key_id in keys:
+                before = order.index(key_id)
             else:
-                order.insert(before, name)
+                order.insert(before, key_id)
         if len(order) > len(keys):
-            _replace(real, digest_key, {name: keys.get(name) or theirs[name] for name in order})
-    return [name.hex() for name in order if name not in keys]
+            _replace(
+                real, digest_key, {key_id: keys.get(key_id) or theirs[key_id] for key_id in order}
+            )
+    return [key_id.hex() for key_id in order if key_id not in keys]
 
 
 @contextmanager
@@ -211,8 +213,8 @@ def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
     draft = path.with_name(f"{path.name}.{os.urandom(4).hex()}.new")
     try:
         _write(draft, digest_key, keys)
-        old, made = path.stat(), draft.stat()
-        if (old.st_uid, old.st_gid) != (made.st_uid, made.st_gid):
+        old, new = path.stat(), draft.stat()
+        if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
             os.chown(draft, old.st_uid, old.st_gid)
         draft.chmod(old.st_mode & 0o777)
         draft.replace(path)
@@ -228,7 +230,7 @@ def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
     try:
         ring = json.loads(read_text(path))
         digest_key = bytes.fromhex(ring["digest"])
-        keys = {bytes.fromhex(name): bytes.fromhex(key) for name, key in ring["keys"]}
+        keys = {bytes.fromhex(key_id): bytes.fromhex(key) for key_id, key in ring["keys"]}
     except OSError as error:
         raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, RecursionError):
@@ -239,7 +241,7 @@ def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
 
 
 def _write(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
-    pairs = [[name.hex(), key.hex()] for name, key in keys.items()]
+    pairs = [[key_id.hex(), key.hex()] for key_id, key in keys.items()]
     try:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             json.dump({"digest": digest_key.hex(), "keys": pairs}, file, indent=2)

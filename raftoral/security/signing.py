@@ -31,10 +31,12 @@ def create_keys(folder: Path, *, force: bool = False) -> tuple[Path, Path]:
     secret, public = folder / "deploy.key", folder / "deploy.pub"
     refuse_to_replace((secret, public), force)
     key = Ed25519PrivateKey.generate()
-    form, open_ = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    write(secret, key.private_bytes(_PEM, form, open_), 0o600)
-    shown = key.public_key().public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-    write(public, shown, 0o644)
+    form, unencrypted = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    write(secret, key.private_bytes(_PEM, form, unencrypted), 0o600)
+    public_pem = key.public_key().public_bytes(
+        _PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    write(public, public_pem, 0o644)
     return secret, public
 
 
@@ -48,7 +50,7 @@ def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
         raise UsageError(
             f"{path} holds no key for deployments; make one with `raftoral certs deployer`"
         )
-    return key.sign(_signed(definitions))
+    return key.sign(_signed_bytes(definitions))
 
 
 class Verifier:
@@ -69,15 +71,15 @@ class Verifier:
     def check(self, definitions: Iterable[bytes], signature: bytes) -> None:
         """Raise `DefinitionRefused` unless the private key has signed exactly these definitions."""
         try:
-            self._key.verify(signature, _signed(definitions))
+            self._key.verify(signature, _signed_bytes(definitions))
         except InvalidSignature:
-            what = (
+            reason = (
                 "the signature is of another key, or of other code" if signature else "it has none"
             )
             raise DefinitionRefused(
-                f"this node takes signed deployments only, and {what}; deploy with --sign KEY"
+                f"this node takes signed deployments only, and {reason}; deploy with --sign KEY"
             ) from None
 
 
-def _signed(definitions: Iterable[bytes]) -> bytes:
+def _signed_bytes(definitions: Iterable[bytes]) -> bytes:
     return PURPOSE + b"".join(sorted(sha256(each).digest() for each in definitions))

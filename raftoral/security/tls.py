@@ -52,18 +52,18 @@ class Watched:
 
     def __init__(self, *paths: str) -> None:
         self._paths = [Path(each) for each in paths if each]
-        self._seen: object = None
+        self._stamps: object = None
         self.changed()
 
     def changed(self) -> bool:
         """Return whether any of the files has changed since the last call."""
-        before = self._seen
+        before = self._stamps
         with suppress(OSError):  # A file is being replaced; the next call will see the new one.
-            self._seen = [
+            self._stamps = [
                 (each.st_mtime_ns, each.st_ino, each.st_size)
                 for each in map(Path.stat, self._paths)
             ]
-        return self._seen != before
+        return self._stamps != before
 
 
 def serial_of(certificate: dict[str, Any]) -> str:
@@ -126,32 +126,36 @@ class Tls:
         # Imported late, so that only nodes with certificates pay for it.
         from raftoral.security.certificates import inspect
 
-        seen, authority = inspect(files.cert), inspect(files.ca)
-        if seen.node is None:
+        certificate, authority = inspect(files.cert), inspect(files.ca)
+        if certificate.node is None:
             raise UsageError(
                 f"{files.cert} does not name exactly one node (such as {dns_name('n1')}); use one "
                 "from `raftoral certs issue NAME`"
             )
-        for path, until in ((files.cert, seen.until), (files.ca, authority.until)):
+        for path, until in ((files.cert, certificate.until), (files.ca, authority.until)):
             if until <= now:
                 raise UsageError(
                     f"{path} expired on {until:%Y-%m-%d}; issue a new certificate with "
-                    f"`raftoral certs issue {seen.node} --force`"
+                    f"`raftoral certs issue {certificate.node} --force`"
                 )
-        if self.name not in ("", seen.node):
+        if self.name not in ("", certificate.node):
             raise UsageError(
-                f"{files.cert} is that of {seen.node!r}, and this node is {self.name!r}"
+                f"{files.cert} is that of {certificate.node!r}, and this node is {self.name!r}"
             )
         self._server, self._client = (
             _context(ssl.PROTOCOL_TLS_SERVER, files),
             _context(ssl.PROTOCOL_TLS_CLIENT, files),
         )
         self._server.num_tickets = 0  # No session resumption: every connection is authenticated.
-        self.name, self.until, self.authority_until = seen.node, seen.until, authority.until
+        self.name, self.until, self.authority_until = (
+            certificate.node,
+            certificate.until,
+            authority.until,
+        )
         self.key_is_open = is_exposed(files.key)
         """Whether others on this machine can read the key."""
 
-    def answer(self) -> Channel:
+    def accept(self) -> Channel:
         """Return the listening end of a connection."""
         return Channel(self._server, None, "", self.revoked, optional=self.mode != "require")
 
@@ -184,37 +188,43 @@ class Channel:
     def __init__(
         self,
         context: ssl.SSLContext,
-        wanted: str | None,
-        other: str,
+        server_name: str | None,
+        mismatch_message: str,
         revoked: Container[str] = (),
         *,
         optional: bool = False,
     ) -> None:
-        """``wanted`` is the name to verify, or None at the listening end. ``other`` is the mismatch error."""
+        """``server_name`` is the name to verify, or None at the listening end.
+
+        ``mismatch_message`` is the error message if the certificate has a different name.
+        """
         self._revoked, self._optional, self._serial = revoked, optional, ""
         self.secured = False
         self.peer = ""
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(
-            self._incoming, self._outgoing, server_side=wanted is None, server_hostname=wanted
+            self._incoming,
+            self._outgoing,
+            server_side=server_name is None,
+            server_hostname=server_name,
         )
-        self._other = other
-        self._began = False
-        if wanted is not None:
+        self._mismatch_message = mismatch_message
+        self._has_received = False
+        if server_name is not None:
             self._guarded(self._tls.do_handshake)
 
-    def is_unused(self, data: bytes) -> bool:
+    def is_plaintext(self, data: bytes) -> bool:
         """Return whether these first bytes start a plaintext connection, and this channel allows that."""
-        return self._optional and not self._began and data[0] not in (_HANDSHAKE, _ALERT)
+        return self._optional and not self._has_received and data[0] not in (_HANDSHAKE, _ALERT)
 
     def receive(self, data: bytes) -> bytes:
         """Process received bytes and return the plaintext. On `NotTrusted`, close the connection.
 
         Call `outgoing` even after an error: it holds the alert that gives the other end the reason.
         """
-        if data and not self._began:
-            self._began = True
+        if data and not self._has_received:
+            self._has_received = True
             if data[0] not in (_HANDSHAKE, _ALERT):
                 raise (
                     NotTls(with_tls="listening", without="dialling")
@@ -248,19 +258,19 @@ class Channel:
     def _read(self, pieces: list[bytes]) -> None:
         if not self.secured:
             self._tls.do_handshake()
-            self._take_certificate()
+            self._identify_peer()
         while piece := self._tls.read(RECORD_BYTES):
             pieces.append(piece)
 
-    def _take_certificate(self) -> None:
-        shown: dict[str, Any] = dict(self._tls.getpeercert() or {})
-        names = shown.get("subjectAltName", ())
+    def _identify_peer(self) -> None:
+        certificate: dict[str, Any] = dict(self._tls.getpeercert() or {})
+        names = certificate.get("subjectAltName", ())
         node = node_of(value for kind, value in names if kind == "DNS")
         if node is None:
             raise NotTrusted(
                 "its certificate does not name exactly one node; use one from `raftoral certs issue`"
             )
-        self.peer, self.secured, self._serial = node, True, serial_of(shown)
+        self.peer, self.secured, self._serial = node, True, serial_of(certificate)
 
     def _guarded(self, step: Callable[[], object]) -> None:
         try:
@@ -268,7 +278,7 @@ class Channel:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            raise NotTrusted(_words(error, self._other)) from None
+            raise NotTrusted(_explain(error, self._mismatch_message)) from None
 
 
 class NotTls(NotTrusted):
@@ -336,7 +346,7 @@ _EXPIRED: Final = (
     "its certificate has expired; issue it a new one with `raftoral certs issue NAME --force`"
 )
 _OTHER_CA: Final = "its certificate is of another CA; the nodes of a cluster get theirs from one `raftoral certs init`"
-_VERIFY_WORDS: Final = {
+_VERIFY_MESSAGES: Final = {
     7: _OTHER_CA,  # a CA with the same name but a different key
     9: "its certificate is not valid yet; compare the clocks of the machines",
     10: _EXPIRED,
@@ -346,7 +356,7 @@ _VERIFY_WORDS: Final = {
     21: _OTHER_CA,
 }
 _OTHER_NAME: Final = frozenset({62, 64})  # host name mismatch, IP address mismatch
-_ALERT_WORDS: Final = {
+_ALERT_MESSAGES: Final = {
     "CERTIFICATE_REQUIRED": "it wants a certificate from this node, which showed none",
     "UNKNOWN_CA": "it refuses this node's certificate, which is of another CA than its own",
     "CERTIFICATE_EXPIRED": (
@@ -359,7 +369,7 @@ _ALERT_WORDS: Final = {
     ),
     "PROTOCOL_VERSION": "it does not speak TLS 1.3",
 }
-_REASON_WORDS: Final = {
+_REASON_MESSAGES: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
         "it shows no certificate; start it with --tls and one from `raftoral certs issue`"
     ),
@@ -367,14 +377,14 @@ _REASON_WORDS: Final = {
 }
 
 
-def _words(error: ssl.SSLError, other: str) -> str:
-    """Explain a TLS failure and what to do about it. ``other`` is the message for a name mismatch."""
+def _explain(error: ssl.SSLError, mismatch_message: str) -> str:
+    """Explain a TLS failure and what to do about it. ``mismatch_message`` is the message for a name mismatch."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _OTHER_NAME:
-            return other
-        known = _VERIFY_WORDS.get(error.verify_code)
+            return mismatch_message
+        known = _VERIFY_MESSAGES.get(error.verify_code)
         return known or f"its certificate is refused: {error.verify_message}"
     reason = error.reason or "the records are damaged"
     _, _, alert = reason.rpartition("ALERT_")
-    known = _ALERT_WORDS.get(alert) or _REASON_WORDS.get(reason)
+    known = _ALERT_MESSAGES.get(alert) or _REASON_MESSAGES.get(reason)
     return known or f"TLS failed: {reason.replace('_', ' ').lower()}"

@@ -106,7 +106,7 @@ class BackupReader:
         self._source = source
         self._name = name
         self._hash = sha256()
-        if self._take(len(FIRST_LINE)) != FIRST_LINE:
+        if self._read_exactly(len(FIRST_LINE)) != FIRST_LINE:
             raise UsageError(f"{name} is no backup that this release of Raftoral can read")
         kind, body = self._part()
         if kind != _HEAD:
@@ -122,30 +122,30 @@ class BackupReader:
         kind, body = self._part()
         while kind == _GROUP:
             group, index, term = self._record(body, int, int, int)
-            behind: list[tuple[bytes, bytes]] = []
-            yield Place(GroupId(group), Index(index), Term(term)), self._chunks(behind)
-            ((kind, body),) = behind
+            next_part: list[tuple[bytes, bytes]] = []
+            yield Place(GroupId(group), Index(index), Term(term)), self._chunks(next_part)
+            ((kind, body),) = next_part
         if kind != _END or self._source.read(1):
             raise self._damaged()
 
-    def _chunks(self, behind: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
-        """Yield the chunks of one group, then append the part that follows them to ``behind``."""
+    def _chunks(self, next_part: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
+        """Yield the chunks of one group, then append the part that follows them to ``next_part``."""
         while (part := self._part())[0] == _CHUNK:
             yield part[1]
-        behind.append(part)
+        next_part.append(part)
 
     def _part(self) -> tuple[bytes, bytes]:
         """Return the kind and body of the next part. The final part's checksum is verified."""
         expected = self._hash.digest()
-        kind, length = _PART.unpack(self._take(_PART.size))
+        kind, length = _PART.unpack(self._read_exactly(_PART.size))
         if length > CHUNK_BYTES_MAX:
             raise self._damaged()
-        body = self._take(length)
+        body = self._read_exactly(length)
         if kind == _END and body != expected:
             raise self._damaged()
         return kind, body
 
-    def _take(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         data = self._source.read(size)
         if len(data) != size:
             raise CorruptionError(f"the backup {self._name} is incomplete; use another one")

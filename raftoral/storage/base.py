@@ -212,7 +212,7 @@ class NodeStore:
         A sync also covers all earlier flushes. Raises `StorageFailed` if a write or sync fails, and on every
         later call, because the contents of the disk are unknown after a failed sync.
         """
-        self._check()
+        self._check_not_failed()
         if self.dirty:
             batch = self._disk.batch()
             for store in self.dirty.values():
@@ -255,7 +255,7 @@ class NodeStore:
     # -------------------------------------------------------------- internal to this package
     def write(self, batch: Batch | None, *, sync: bool) -> None:
         """Write ``batch`` to the disk, or only sync if it is None. After one failure, all writes are refused."""
-        self._check()
+        self._check_not_failed()
         started = self._clock()
         try:
             if batch is not None:
@@ -269,7 +269,7 @@ class NodeStore:
         if sync:
             self.sync_seconds = self._clock() - started
 
-    def _check(self) -> None:
+    def _check_not_failed(self) -> None:
         if self._failure is not None:
             raise StorageFailed(
                 f"the store takes nothing more, since this happened: {self._failure}; "

@@ -51,27 +51,27 @@ class DiskSpace(NamedTuple):
             return Level.LAST
         if self.free < needed:
             return Level.FULL
-        soon = max(2 * needed, min(self.size // 10, 10 * GIB))
-        return Level.FILLING if self.free < soon else Level.AMPLE
+        warn_below = max(2 * needed, min(self.size // 10, 10 * GIB))
+        return Level.FILLING if self.free < warn_below else Level.AMPLE
 
 
 def room_of(path: str) -> DiskSpace:
     """Return the space on the disk that holds ``path``. Raises `StorageFailed` if it cannot be read."""
     try:
-        seen = disk_usage(path)
+        usage = disk_usage(path)
     except OSError as error:
         raise StorageFailed(f"cannot see how much room {path} has: {error.strerror}") from error
-    return DiskSpace(seen.free, seen.total)
+    return DiskSpace(usage.free, usage.total)
 
 
-def group_level(voters: int, answering: Sequence[Level]) -> Level | None:
+def group_level(voters: int, reachable: Sequence[Level]) -> Level | None:
     """Return a group's level: that of the fullest disk in its best majority.
 
-    ``answering`` holds the levels of the reachable voters, out of ``voters`` in total. Returns None if they are
+    ``reachable`` holds the levels of the reachable voters, out of ``voters`` in total. Returns None if they are
     not a majority.
     """
     majority = voters // 2 + 1
-    return sorted(answering)[majority - 1] if len(answering) >= majority else None
+    return sorted(reachable)[majority - 1] if len(reachable) >= majority else None
 
 
 def in_words(size: int) -> str:

@@ -54,8 +54,8 @@ MIGRATING: Final = "migrating"
 
 _CLAIM_BYTES: Final = 1_000
 _SLOT_BYTES: Final = 12
-_PLACES: Final = (0, 4096)
-_MARK_BYTES: Final = _PLACES[-1] + _SLOT_BYTES
+_SLOT_OFFSETS: Final = (0, 4096)
+_MARK_BYTES: Final = _SLOT_OFFSETS[-1] + _SLOT_BYTES
 _DISK_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 
 
@@ -99,15 +99,15 @@ class Claim:
                 os.ftruncate(self._file, 0)
                 os.pwrite(self._file, f"{holder}\n{note}\n".encode(), 0)
             except BlockingIOError:
-                said = os.pread(self._file, _CLAIM_BYTES, 0).decode("utf-8", "replace")
-                process, _, rest = said.partition("\n")
+                contents = os.pread(self._file, _CLAIM_BYTES, 0).decode("utf-8", "replace")
+                process, _, rest = contents.partition("\n")
                 self.close()
                 raise FolderInUse.by(path, process, rest.strip()) from None
             except BaseException:
                 self.close()
                 raise
         except OSError as error:
-            raise _refusal(path, error) from error
+            raise _folder_error(path, error) from error
 
     def copy(self) -> Claim:
         """Return a second handle to the same lock, which is released when both are closed."""
@@ -147,15 +147,15 @@ class Folder:
         self.database = str(Path(path) / "db")
         self._clock = clock
         self._mark_due = clock() + MARK_SYNC_SECONDS
-        self._turn = 0
+        self._slot = 0
         self._claim = claim or Claim(path)
         try:
             self._mark = self._open_mark()
-            self._hide()
+            self._restrict_permissions()
         except BaseException as error:
             self._claim.close()
             if isinstance(error, OSError):
-                raise _refusal(path, error) from error
+                raise _folder_error(path, error) from error
             raise
         if not HAS_FDATASYNC:
             log.info(
@@ -168,10 +168,10 @@ class Folder:
     def mark(self, number: int) -> None:
         """Record that all writes up to ``number`` are synced. May raise `StorageFailed`."""
         data = number.to_bytes(8, "big")
-        self._turn ^= 1
+        self._slot ^= 1
         try:
-            place = _PLACES[self._turn]
-            self._map[place : place + _SLOT_BYTES] = data + crc32(data).to_bytes(4, "big")
+            offset = _SLOT_OFFSETS[self._slot]
+            self._map[offset : offset + _SLOT_BYTES] = data + crc32(data).to_bytes(4, "big")
             now = self._clock()
             if now >= self._mark_due:
                 sync_data(self._mark)
@@ -197,15 +197,15 @@ class Folder:
         draft = path.with_suffix(".new")
         mark = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         data = bytes(8)
-        for place in _PLACES:
-            os.pwrite(mark, data + crc32(data).to_bytes(4, "big"), place)
+        for offset in _SLOT_OFFSETS:
+            os.pwrite(mark, data + crc32(data).to_bytes(4, "big"), offset)
         sync_file(mark)
         draft.rename(path)
         for folder in (self.path, Path(self.path).parent):
             sync_folder(folder)
         return mark
 
-    def _hide(self) -> None:
+    def _restrict_permissions(self) -> None:
         """Deny other users access to the database, whose files RocksDB creates world-readable.
 
         The enclosing folder is left unchanged, because it may have existed before and hold other files.
@@ -220,9 +220,9 @@ class Folder:
 
     def _read_mark(self) -> int:
         numbers: list[int] = []
-        whole = os.fstat(self._mark).st_size >= _MARK_BYTES
-        for place in _PLACES if whole else ():
-            data = os.pread(self._mark, _SLOT_BYTES, place)
+        is_complete = os.fstat(self._mark).st_size >= _MARK_BYTES
+        for offset in _SLOT_OFFSETS if is_complete else ():
+            data = os.pread(self._mark, _SLOT_BYTES, offset)
             if len(data) == _SLOT_BYTES and crc32(data[:8]).to_bytes(4, "big") == data[8:]:
                 numbers.append(int.from_bytes(data[:8], "big"))
         if numbers:
@@ -232,7 +232,7 @@ class Folder:
         raise corruption(self.path, "the file `synced` is not what was written")
 
 
-def _refusal(path: str, error: OSError) -> UsageError | StorageFailed:
+def _folder_error(path: str, error: OSError) -> UsageError | StorageFailed:
     if error.errno in _DISK_ERRORS:
         return StorageFailed(f"cannot write to {path}: {error.strerror}")
     return UsageError(

@@ -89,7 +89,7 @@ class GroupStore:
             for node, index, term in self._read(records.ACKNOWLEDGED) or []
         }
         """The last committed entry that each other member is known to have on its disk."""
-        self._commit_counts = False
+        self._must_store_commit = False
         """Whether the next batch must include the commit index; see `set_hard_state`."""
         self.log.load(Index(base[0]), Term(base[1]))
         self._check_log()
@@ -102,16 +102,16 @@ class GroupStore:
         self._spare = self._prefix + records.MACHINES[1 - which]
 
     def _clear_spare(self) -> None:
-        behind = records.letter_end(self._spare)
-        if next(self._disk.scan(self._spare, behind), None) is not None:
+        end = records.letter_end(self._spare)
+        if next(self._disk.scan(self._spare, end), None) is not None:
             batch = self._disk.batch()
-            batch.delete_range(self._spare, behind)
+            batch.delete_range(self._spare, end)
             self._node.write(batch, sync=False)
 
     def _create(self) -> None:
         """Initialize a new group. Raises `CorruptionError` if any of its keys already exist."""
-        behind = records.group_end(self.group)
-        first = next(self._disk.scan(self._prefix, behind), None)
+        end = records.group_end(self.group)
+        first = next(self._disk.scan(self._prefix, end), None)
         if first is not None:
             raise records.corruption(
                 self._disk.path, f"group {self.group} has no base, but {records.describe(first[0])}"
@@ -191,7 +191,7 @@ class GroupStore:
         """
         if self.log.last or self._hard != HardState():
             raise UsageError(f"group {self.group} has begun already, at index {self.log.last}")
-        self._begin(meta)
+        self._reset_to(meta)
         self._set(records.TAIL, [meta.index, meta.term])
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -207,7 +207,7 @@ class GroupStore:
         self._dirty[self.group] = self._node.appended[self.group] = self
         for entry in entries:
             if entry[2] is _CONF:
-                self._commit_counts = True
+                self._must_store_commit = True
                 self._node.state_can_wait = False
 
     def set_hard_state(self, hard: HardState) -> None:
@@ -219,9 +219,9 @@ class GroupStore:
         overlap the current one. So the commit index is stored in the same batch as such an entry, which the
         leader appends only after the previous change has committed.
         """
-        vouched = hard.term != self._hard.term or hard.vote != self._hard.vote
+        term_or_vote_changed = hard.term != self._hard.term or hard.vote != self._hard.vote
         self._hard = hard
-        if vouched:
+        if term_or_vote_changed:
             self._set(records.HARD, list(hard))
 
     def set_conf(self, conf: ConfState) -> None:
@@ -246,9 +246,9 @@ class GroupStore:
         self.log.compact(index)
         self._set(records.BASE, [index, self.log.base_term])
 
-    def _begin(self, meta: SnapshotMeta) -> None:
+    def _reset_to(self, meta: SnapshotMeta) -> None:
         """Reset the in-memory state to ``meta`` and buffer the corresponding records."""
-        self.log.restart(meta.index, meta.term)
+        self.log.reset(meta.index, meta.term)
         self._set(records.BASE, [meta.index, meta.term])
         self.set_conf(meta.conf)
         self.applied = meta.index
@@ -307,10 +307,10 @@ class GroupStore:
         assert not self.machine.writes, "an import never comes inside apply"
         self._node.flush(sync=False)
         batch = self._disk.batch()
-        for gone in (self._machine.prefix, log.prefix):
-            batch.delete_range(gone, records.letter_end(gone))
+        for prefix in (self._machine.prefix, log.prefix):
+            batch.delete_range(prefix, records.letter_end(prefix))
         self._unstaged_conf = None
-        self._begin(meta)
+        self._reset_to(meta)
         self._set(records.TAIL, [meta.index, meta.term])
         self._set(records.RANGE, [1 - self._range])
         self._collect_records(batch)
@@ -323,9 +323,9 @@ class GroupStore:
     def collect(self, batch: Batch) -> None:
         """Move all buffered writes into ``batch``. Called by `NodeStore.flush`."""
         self.log.collect(batch)
-        if self._commit_counts:
+        if self._must_store_commit:
             self._set(records.HARD, list(self._hard))
-            self._commit_counts = False
+            self._must_store_commit = False
         self._collect_records(batch)
         self._machine.collect(self._staged.writes, batch)
         self._staged.clear()
@@ -364,11 +364,11 @@ class _MachineRange:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self.cache: dict[bytes, bytes | None] = {}
-        self._fronts = RangeCache()
+        self._range_cache = RangeCache()
 
     def forget(self) -> None:
         self.cache.clear()
-        self._fronts.clear()
+        self._range_cache.clear()
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.cache:
@@ -380,7 +380,7 @@ class _MachineRange:
         return value
 
     def collect(self, writes: Mapping[bytes, bytes | None], batch: Batch) -> None:
-        self._fronts.write(writes)
+        self._range_cache.write(writes)
         for key, value in writes.items():
             if value is None:
                 batch.delete(self.prefix + key)
@@ -398,7 +398,7 @@ class _MachineRange:
     def scan(
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        return self._fronts.scan(self, prefix, start, reverse=reverse)
+        return self._range_cache.scan(self, prefix, start, reverse=reverse)
 
     def between(
         self, low: bytes, high: bytes | None, *, reverse: bool

@@ -44,9 +44,9 @@ class StoredLog:
         self.prefix = records.group_prefix(group) + records.LOG
         self._disk = disk
         self._group = group
-        self.restart(Index(0), Term(0))
+        self.reset(Index(0), Term(0))
 
-    def restart(self, base: Index, base_term: Term) -> None:
+    def reset(self, base: Index, base_term: Term) -> None:
         """Reset to an empty log after ``base``. The caller must delete any entries on disk."""
         self.base, self.base_term = base, base_term
         self._recent = []
@@ -58,7 +58,7 @@ class StoredLog:
 
     def load(self, base: Index, base_term: Term) -> None:
         """Read and verify every entry after ``base``, keeping the last one in memory."""
-        self.restart(base, base_term)
+        self.reset(base, base_term)
         for entry in self._stored_entries(self.first, NUMBER_MAX):
             self._recent = [entry]
             self._recent_first = self.last = self._stored = entry[1]
@@ -101,10 +101,10 @@ class StoredLog:
             raise MissingError(f"entry {high - 1} is not there, the last is {self.last}")
         first = self._recent_first
         if low >= first:
-            return _cut(self._recent[low - first : high - first], bytes_max)
+            return _limit_size(self._recent[low - first : high - first], bytes_max)
         older = self._stored_entries(low, min(high, first))
         newer = self._recent[: max(high - first, 0)]
-        return _cut(chain(older, newer), bytes_max)
+        return _limit_size(chain(older, newer), bytes_max)
 
     def _stored_entries(self, low: int, high: int) -> Iterator[Entry]:
         """Yield the entries in [low, high) from disk. Raises `CorruptionError` if one is damaged or missing."""
@@ -138,7 +138,7 @@ class StoredLog:
         self.base_term = self.term(index)
         self.base = index
         if index >= self._recent_first:
-            self._forget(index + 1 - self._recent_first)
+            self._evict(index + 1 - self._recent_first)
         self._unwritten = max(self._unwritten, Index(index + 1))
 
     def _truncate(self, first: Index) -> None:
@@ -148,7 +148,7 @@ class StoredLog:
         del self._recent[first - self._recent_first :]
         self._unwritten = min(self._unwritten, first)
 
-    def _forget(self, count: int) -> None:
+    def _evict(self, count: int) -> None:
         """Drop the oldest ``count`` entries from memory."""
         del self._recent[:count]
         self._recent_first = Index(self._recent_first + count)
@@ -179,7 +179,7 @@ class StoredLog:
             self._recent, self._recent_first = self._recent[-1:], self.last
 
 
-def _cut(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:
+def _limit_size(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:
     """Return the longest prefix of ``entries`` within ``bytes_max``, but at least one entry."""
     found: list[Entry] = []
     size = 0

@@ -102,7 +102,7 @@ class RangeCache:
 
     def clear(self) -> None:
         """Drop all fronts, because the stored keys were replaced."""
-        self._keep([])
+        self._retain([])
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:
         """Update the fronts with the writes of a batch."""
@@ -129,7 +129,7 @@ class RangeCache:
         if front is None or high is None:
             return stored.between(low, high, reverse=reverse)
         front.uses += 1
-        return _through(front, stored, low, high)
+        return _scan_with_front(front, stored, low, high)
 
     def _is_frequent(self, prefix: bytes) -> bool:
         scans = self._scans[len(prefix) > SHORT_PREFIX]
@@ -141,25 +141,25 @@ class RangeCache:
     def _add(self, prefix: bytes, front: Front) -> Front:
         if len(self._fronts) >= FRONTS_MAX:
             by_use = sorted(self._fronts, key=lambda name: -self._fronts[name].uses)
-            self._keep(by_use[: FRONTS_MAX // 2])
-        self._enter(prefix, front)
+            self._retain(by_use[: FRONTS_MAX // 2])
+        self._register(prefix, front)
         return front
 
-    def _keep(self, names: list[tuple[bytes, bool]]) -> None:
+    def _retain(self, names: list[tuple[bytes, bool]]) -> None:
         before, self._fronts, self._shapes = self._fronts, {}, {}
         for name in names:
             front = before.pop(name)
             front.uses //= 2
-            self._enter(name[0], front)
+            self._register(name[0], front)
         for front in before.values():
             front.writes += 1  # Invalidate the front for suspended scans.
 
-    def _enter(self, prefix: bytes, front: Front) -> None:
+    def _register(self, prefix: bytes, front: Front) -> None:
         self._fronts[prefix, front.reverse] = front
         self._shapes.setdefault(prefix[:1], set()).add((len(prefix), front.reverse))
 
 
-def _through(
+def _scan_with_front(
     front: Front, stored: Stored, low: bytes, high: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the pairs with low <= key < high: first from the front, then from disk, extending the front."""

@@ -46,7 +46,7 @@ from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Usage
 from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption
-from raftoral.storage.wal import Preallocator, cut
+from raftoral.storage.wal import Preallocator, truncate_logs
 from raftoral.system import after_fork
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ WAL_BYTES_MAX: Final = 16 * _MIB
 OPEN_FILES_MAX: Final = 128
 
 
-_used_by: Final[set[int]] = set()
+_opened_by: Final[set[int]] = set()
 """The pid of the process that has opened a database. After a fork, this is the parent's pid."""
 
 
@@ -74,12 +74,12 @@ def can_open() -> bool:
     RocksDB starts process-wide threads when the first database is opened. A forked process does not inherit those
     threads, and would wait for them forever.
     """
-    return _used_by <= {os.getpid()}
+    return _opened_by <= {os.getpid()}
 
 
-def _end_at_once() -> None:
+def _skip_exit_handlers() -> None:
     """Make a forked process skip RocksDB's exit handlers, which wait for the parent's threads and crash."""
-    if _used_by:
+    if _opened_by:
         import ctypes  # Imported late, because only forked processes need it.
 
         system = ctypes.CDLL(None)
@@ -87,7 +87,7 @@ def _end_at_once() -> None:
             system["on_exit"](system["_exit"], None)
 
 
-after_fork(_end_at_once)
+after_fork(_skip_exit_handlers)
 
 
 class RocksDisk:
@@ -105,7 +105,7 @@ class RocksDisk:
                 "a process that was forked from one with an open database cannot open one; start a new process "
                 "for this node, for example with `multiprocessing.set_start_method('spawn')`"
             )
-        _used_by.add(os.getpid())
+        _opened_by.add(os.getpid())
         self._folder = Folder(path, claim)
         try:
             self._db = _open(self._folder)
@@ -113,15 +113,15 @@ class RocksDisk:
             self._folder.close()
             raise
         self._views: WeakSet[RocksView] = WeakSet()
-        self._room = Preallocator(Path(self._folder.database))
-        self._plain = WriteOptions()
+        self._preallocator = Preallocator(Path(self._folder.database))
+        self._write_options = WriteOptions()
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
         try:
             return cast("bytes | None", self._db.get(key))
         except Exception as error:
-            raise _translated(self._folder.path, error) from error
+            raise _translate_error(self._folder.path, error) from error
 
     def scan(
         self, low: bytes, high: bytes, *, reverse: bool = False
@@ -138,7 +138,7 @@ class RocksDisk:
         assert isinstance(batch, WriteBatch)
         size = batch.size_in_bytes()
         try:
-            self._db.write(batch, self._plain)
+            self._db.write(batch, self._write_options)
             if sync:
                 # A synced write would hold the GIL while it waits for the disk; flush_wal releases it.
                 self._db.flush_wal(sync=True)
@@ -146,7 +146,7 @@ class RocksDisk:
             raise StorageFailed(f"cannot write to {self.path}: {error}") from error
         if sync:
             self._folder.mark(self._db.latest_sequence_number())
-        self._room.wrote(size)
+        self._preallocator.wrote(size)
 
     def sync(self) -> None:
         """Make all earlier writes durable."""
@@ -184,7 +184,7 @@ class RocksView:
     def __init__(self, path: str, database: Rdict) -> None:
         self._path = path
         self._pairs: RdictIter | None = database.iter()
-        self._turn = 0
+        self._seeks = 0
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -196,40 +196,40 @@ class RocksView:
         """Yield the pairs with low <= key < high in key order, or backwards."""
         try:
             self._seek(high if reverse else low, reverse=reverse)
-            turn = self._turn
-            while (key := self._open().key()) is not None and low <= key:
+            seeks = self._seeks
+            while (key := self._iterator().key()) is not None and low <= key:
                 if key < high:
-                    yield key, self._open().value()
+                    yield key, self._iterator().value()
                 elif not reverse:
                     break
-                if self._turn != turn:  # Another scan has moved the iterator.
+                if self._seeks != seeks:  # Another scan has moved the iterator.
                     self._seek(key, reverse=reverse)
-                    turn = self._turn
-                pairs = self._open()
+                    seeks = self._seeks
+                pairs = self._iterator()
                 if reverse:
                     pairs.prev()
                 else:
                     pairs.next()
                 del pairs  # Otherwise a suspended scan would keep the database open.
             # An iterator stops in the same way at the last key and at an unreadable block.
-            self._open().status()
+            self._iterator().status()
         except RaftoralError:
             raise
         except Exception as error:
-            raise _translated(self._path, error) from error
+            raise _translate_error(self._path, error) from error
 
     def close(self) -> None:
         """Release the iterator. A scan in progress will fail."""
         self._pairs = None
 
     def _seek(self, key: bytes, *, reverse: bool) -> None:
-        self._turn += 1
+        self._seeks += 1
         if reverse:
-            self._open().seek_for_prev(key)
+            self._iterator().seek_for_prev(key)
         else:
-            self._open().seek(key)
+            self._iterator().seek(key)
 
-    def _open(self) -> RdictIter:
+    def _iterator(self) -> RdictIter:
         if self._pairs is None:
             raise StorageFailed("the view was closed while it was read")
         return self._pairs
@@ -281,17 +281,17 @@ def _scan(
     except RaftoralError:
         raise
     except Exception as error:
-        raise _translated(path, error) from error
+        raise _translate_error(path, error) from error
 
 
 def _open(folder: Folder) -> Rdict:
     try:
-        cut(Path(folder.database))
+        truncate_logs(Path(folder.database))
         options = _options(create=folder.synced == 0)
         # Without the column family, rocksdict loads the previous options file, which has no bloom filter.
         database = Rdict(folder.database, options, column_families={"default": options})
     except Exception as error:
-        raise _translated(folder.path, error) from error
+        raise _translate_error(folder.path, error) from error
     found = database.latest_sequence_number()
     if found < folder.synced:
         database.close()
@@ -333,7 +333,7 @@ def _options(*, create: bool) -> Options:
     return options
 
 
-def _translated(path: str, error: Exception) -> CorruptionError | StorageFailed:
+def _translate_error(path: str, error: Exception) -> CorruptionError | StorageFailed:
     """Translate a RocksDB error, based on the status in its message."""
     text = str(error)
     missing = "No such file" in text or "does not exist" in text

@@ -87,7 +87,7 @@ class SnapshotImport:
         self._write = write
         self._spare = spare
         self._install = install
-        self._pairs = Pairs()
+        self._pairs = PairParser()
         self._hash = sha256()
         self._count = 0
         self._open = True
@@ -111,7 +111,7 @@ class SnapshotImport:
             )
         batch = self._disk.batch()
         put, spare = batch.put, self._spare
-        for key, value in self._pairs.take(chunk):
+        for key, value in self._pairs.feed(chunk):
             put(spare + key, value)
         self._write(batch, sync=False)
         self._hash.update(chunk)
@@ -173,7 +173,7 @@ def chunked(pairs: Iterable[tuple[bytes, bytes]], skip: int) -> Iterator[bytes]:
         yield bytes(buffer)
 
 
-class Pairs:
+class PairParser:
     """An incremental parser from chunks to key-value pairs. It buffers at most one incomplete pair."""
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class Pairs:
         self._started = False
         self._previous: bytes | None = None
 
-    def take(self, chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def feed(self, chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs that ``chunk`` completes. Raises `PeerError` if the stream is malformed."""
         buffer = self._buffer
         buffer += chunk

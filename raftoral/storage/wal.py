@@ -28,9 +28,9 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from pathlib import Path
 
-ROOM_BYTES: Final = 5 * 1024 * 1024
+PREALLOCATED_BYTES: Final = 5 * 1024 * 1024
 """The preallocated size of a log: a little more than the memtable that it protects."""
-LOOK_EVERY_BYTES: Final = 64 * 1024
+CHECK_INTERVAL_BYTES: Final = 64 * 1024
 """Bytes written between checks for whether RocksDB has started a new log."""
 
 _BLOCK: Final = 32 * 1024
@@ -46,16 +46,16 @@ class Preallocator:
     def __init__(self, database: Path) -> None:
         self._database = database
         self._newest: Path | None = None
-        self._unlooked = 0
+        self._bytes_since_check = 0
 
     def wrote(self, size: int) -> None:
         """Record that ``size`` bytes were written. Call this in the writing thread."""
-        self._unlooked += size
-        if self._unlooked >= LOOK_EVERY_BYTES:
-            self._unlooked = 0
-            self._make()
+        self._bytes_since_check += size
+        if self._bytes_since_check >= CHECK_INTERVAL_BYTES:
+            self._bytes_since_check = 0
+            self._preallocate()
 
-    def _make(self) -> None:
+    def _preallocate(self) -> None:
         # Ignore errors: preallocation only saves time. A full disk is reported by the write that hits it, and
         # with too many open files even listing the folder fails.
         with suppress(OSError):
@@ -64,23 +64,23 @@ class Preallocator:
                 return
             self._newest = newest
             with newest.open("r+b") as log:
-                os.posix_fallocate(log.fileno(), 0, ROOM_BYTES)
+                os.posix_fallocate(log.fileno(), 0, PREALLOCATED_BYTES)
 
 
 def _number(log: Path) -> int:
     return int(log.stem)
 
 
-def cut(database: Path) -> None:
+def truncate_logs(database: Path) -> None:
     """Truncate each log in the folder ``database`` at the point where recovery must stop."""
     for log in sorted(database.glob("*.log")):
         data = log.read_bytes()
-        end = end_of(data)
+        end = recoverable_length(data)
         if end < len(data):
             os.truncate(log, end)
 
 
-def end_of(data: bytes) -> int:
+def recoverable_length(data: bytes) -> int:
     """Return the offset of the first recycled-type or all-zero header, or else the length of ``data``.
 
     After a corrupt length this misreads payload as headers. That is harmless, because recovery stops before there.

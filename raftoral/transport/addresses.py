@@ -18,7 +18,7 @@ def split_address(address: str) -> tuple[str, int]:
     raise UsageError(f"{address!r:.300} is no address; write host:port, such as 127.0.0.1:7400")
 
 
-async def all_at(address: str) -> list[str]:
+async def resolve_all(address: str) -> list[str]:
     """Resolve ``address``. Return one ``name/ip:port`` per machine if there are several, else ``[address]``.
 
     With TLS, each machine must present a certificate for the name. A name that cannot be resolved is returned

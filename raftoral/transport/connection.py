@@ -24,7 +24,7 @@ from raftoral.transport.frame import (
     fields_of,
     frame_of,
 )
-from raftoral.transport.handshake import hello_frame, impostor, read_hello
+from raftoral.transport.handshake import hello_frame, identity_mismatch, read_hello
 
 if TYPE_CHECKING:
     from raftoral.ids import Millis
@@ -39,7 +39,7 @@ UNKNOWN_TIMEOUT_S: Final = 1.0
 
 
 class _State(Enum):
-    GREETING = "waits for the other end's hello"
+    HANDSHAKE = "waits for the other end's hello"
     UNKNOWN = "waits until this node knows whose id the other end claims"
     OPEN = "carries frames"
     CLOSED = "is gone"
@@ -67,17 +67,17 @@ class Connection(asyncio.Protocol):
         self.name = ""
         self.fileno = -1
         self.lost = asyncio.Event()
-        self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.greeted.add_done_callback(_look_at)
+        self.handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.handshake_done.add_done_callback(_retrieve_exception)
         self._owner = owner
         self._dialled_as = dialled_as
         self._expected = expected
         self._channel = channel
         self._unknown: tuple[Local, Millis] | None = None
-        self._state = _State.GREETING
+        self._state = _State.HANDSHAKE
         self._decoder = Decoder()
         self._socket: asyncio.Transport | None = None
-        self._where = self._host = "an unknown address"
+        self._address = self._host = "an unknown address"
         self._queue: list[bytes] = []
         self._queued_bytes = 0
         self._paused = False
@@ -103,36 +103,38 @@ class Connection(asyncio.Protocol):
         self.fileno = self._socket.get_extra_info("socket").fileno()
         address = self._socket.get_extra_info("peername")
         if address:
-            self._host, self._where = address[0], f"{address[0]}:{address[1]}"
-        if (objection := self._owner.began(self)) is not None:
-            self.close(objection)
+            self._host, self._address = address[0], f"{address[0]}:{address[1]}"
+        if (reason := self._owner.on_connected(self)) is not None:
+            self.close(reason)
             return
         if self._dialled_as is None:
-            if (why := self._owner.stranger(self._socket.get_extra_info("socket"))) is not None:
-                self._refuse(why)
+            if (
+                reason := self._owner.user_rejection(self._socket.get_extra_info("socket"))
+            ) is not None:
+                self._refuse(reason)
                 return
-            self._wait_at_most(HANDSHAKE_TIMEOUT_S)
+            self._set_timeout(HANDSHAKE_TIMEOUT_S)
         elif self._channel is not None:
             self._socket.write(self._channel.outgoing())
         else:
-            self._say_hello()
+            self._send_hello()
 
     def data_received(self, data: bytes) -> None:
         """Dispatch every complete frame. Close the connection at the first invalid one."""
         decoder = self._decoder
-        if self._channel is not None and self._channel.is_unused(data):
+        if self._channel is not None and self._channel.is_plaintext(data):
             self._channel = None
         try:
             if self._channel is not None:
-                data = self._unsealed(self._channel, data)
-            elif self._state is _State.GREETING:
+                data = self._decrypt(self._channel, data)
+            elif self._state is _State.HANDSHAKE:
                 refuse_tls(data)
             decoder.receive(data)
             while (frame := decoder.next_frame()) is not None:
                 if self._state is _State.OPEN:
                     self._on_frame(frame)
                 elif self._state is not _State.CLOSED:
-                    self._on_greeting(frame)
+                    self._on_handshake_frame(frame)
                 else:
                     break
         except NotTls as error:
@@ -155,10 +157,10 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Close the connection after the socket is lost."""
-        why = str(exc) if exc else "the other end closed it"
+        reason = str(exc) if exc else "the other end closed it"
         if self._channel is not None and not self._channel.secured:
-            why += " in the middle of the TLS handshake; the log there may say why"
-        self.close(why)
+            reason += " in the middle of the TLS handshake; the log there may say why"
+        self.close(reason)
         # EOF made the socket readable, and the owner may have deferred work until this read.
         self._owner.on_read()
 
@@ -198,7 +200,7 @@ class Connection(asyncio.Protocol):
             data = self._channel.outgoing()
         self._socket.write(data)
 
-    def close(self, why: str) -> None:
+    def close(self, reason: str) -> None:
         """Close the connection, fail any handshake in progress, and notify the owner once."""
         if self._state is _State.CLOSED:
             return
@@ -211,13 +213,13 @@ class Connection(asyncio.Protocol):
                 self._channel.close()
                 self._socket.write(self._channel.outgoing())
             self._socket.close()
-        if not self.greeted.done():
-            self.greeted.set_exception(Unavailable(f"the connection was closed: {why}"))
+        if not self.handshake_done.done():
+            self.handshake_done.set_exception(Unavailable(f"the connection was closed: {reason}"))
         self.lost.set()
-        self._owner.ended(self)
+        self._owner.on_closed(self)
 
     # -------------------------------------------------------------- TLS
-    def _unsealed(self, channel: Channel, data: bytes) -> bytes:
+    def _decrypt(self, channel: Channel, data: bytes) -> bytes:
         """Decrypt ``data``, and send any TLS records that this produces."""
         assert self._socket is not None
         was_secured = channel.secured
@@ -226,11 +228,11 @@ class Connection(asyncio.Protocol):
         except NotTrusted as error:
             if self._dialled_as is None:
                 raise
-            raise NotTrusted(f"{self._where}: {error}") from None
+            raise NotTrusted(f"{self._address}: {error}") from None
         finally:
             self._socket.write(channel.outgoing())  # After a failure, this sends the alert.
         if channel.secured and not was_secured and self._dialled_as is not None:
-            self._say_hello()
+            self._send_hello()
         return data
 
     # -------------------------------------------------------------- receiving
@@ -249,7 +251,7 @@ class Connection(asyncio.Protocol):
         else:
             self._owner.on_frame(self.peer, frame)
 
-    def _on_greeting(self, frame: Frame) -> None:
+    def _on_handshake_frame(self, frame: Frame) -> None:
         match frame.kind:
             case _ if self._state is _State.UNKNOWN:
                 raise PeerError("the peer went on before it was let in")
@@ -259,121 +261,121 @@ class Connection(asyncio.Protocol):
                 self.is_bulk = True
                 version, hello, wall = read_hello(frame)
             case Kind.REFUSED if self._dialled_as is not None:
-                (why,) = fields_of(frame, str)
-                if why == REMOVED and self._dialled_as.node != NOBODY:
+                (reason,) = fields_of(frame, str)
+                if reason == REMOVED and self._dialled_as.node != NOBODY:
                     self._owner.on_expelled()
-                told = f"{self._where} refuses this node: {why:.200}"
-                self._fail_greeting(
-                    NotTrusted(told) if why == LISTENER_SPEAKS_TLS else PeerError(told)
+                message = f"{self._address} refuses this node: {reason:.200}"
+                self._fail_handshake(
+                    NotTrusted(message) if reason == LISTENER_SPEAKS_TLS else PeerError(message)
                 )
                 return
             case _:
                 raise PeerError(f"the peer began with a {frame.kind.name} frame, not with HELLO")
         if self._dialled_as is None:
-            self._take_hello(hello, version, wall)
+            self._on_dialler_hello(hello, version, wall)
         else:
-            self._take_answer(self._dialled_as, hello, wall)
+            self._on_listener_hello(self._dialled_as, hello, wall)
 
-    def _take_hello(self, hello: Local, version: int, wall: Millis) -> None:
+    def _on_dialler_hello(self, hello: Local, version: int, wall: Millis) -> None:
         """At the listening end, accept or reject the peer, or first wait until its id is known."""
-        objection = self._owner.objection(hello, version, is_bulk=self.is_bulk)
-        if objection is not None:
-            self._refuse(objection)
+        reason = self._owner.rejection(hello, version, is_bulk=self.is_bulk)
+        if reason is not None:
+            self._refuse(reason)
         elif self._channel is not None and self._owner.is_unknown(hello.node):
             self._unknown = hello, wall
             self._state = _State.UNKNOWN
-            self._wait_at_most(UNKNOWN_TIMEOUT_S)
+            self._set_timeout(UNKNOWN_TIMEOUT_S)
             self._owner.on_unknown(hello.node)
         else:
-            self._answer(hello, wall)
+            self._accept(hello, wall)
 
-    def answer_if_known(self) -> None:
+    def resume_if_known(self) -> None:
         """Resume the handshake if it was waiting for the peer's id and that id is now known."""
         if self._state is _State.UNKNOWN and self._unknown is not None:
             hello, wall = self._unknown
             if not self._owner.is_unknown(hello.node):
-                self._state = _State.GREETING
-                self._take_hello(hello, PROTOCOL_VERSION, wall)
+                self._state = _State.HANDSHAKE
+                self._on_dialler_hello(hello, PROTOCOL_VERSION, wall)
 
-    def _answer(self, hello: Local, wall: Millis) -> None:
-        objection = self._impostor(hello, is_caller=False)
-        if objection is not None:
-            self._refuse(objection)
+    def _accept(self, hello: Local, wall: Millis) -> None:
+        reason = self._identity_mismatch(hello, is_caller=False)
+        if reason is not None:
+            self._refuse(reason)
             return
-        self._say_hello()
+        self._send_hello()
         self._become_open(hello.node, hello.name, wall)
 
-    def _take_answer(self, mine: Local, hello: Local, wall: Millis) -> None:
+    def _on_listener_hello(self, mine: Local, hello: Local, wall: Millis) -> None:
         """At the dialling end, verify that the intended node responded."""
-        stranger = mine.node == NOBODY
+        is_unidentified = mine.node == NOBODY
         if mine.cluster and hello.cluster != mine.cluster:
-            self._fail_greeting(
+            self._fail_handshake(
                 PeerError(
-                    f"{self._where} is of cluster {hello.cluster!r}, this node of {mine.cluster!r}"
+                    f"{self._address} is of cluster {hello.cluster!r}, this node of {mine.cluster!r}"
                 )
             )
         elif self._expected is not None and hello.node != self._expected:
-            self._fail_greeting(
-                PeerError(f"{self._where} is node {hello.node}, not node {self._expected}")
+            self._fail_handshake(
+                PeerError(f"{self._address} is node {hello.node}, not node {self._expected}")
             )
-        elif (objection := self._impostor(hello, is_caller=stranger)) is not None:
-            self._fail_greeting(PeerError(f"{self._where}: {objection}"))
+        elif (reason := self._identity_mismatch(hello, is_caller=is_unidentified)) is not None:
+            self._fail_handshake(PeerError(f"{self._address}: {reason}"))
         else:
-            self._become_open(NOBODY if stranger else hello.node, hello.name, wall)
-            if not self.greeted.done():
-                self.greeted.set_result(None)
+            self._become_open(NOBODY if is_unidentified else hello.node, hello.name, wall)
+            if not self.handshake_done.done():
+                self.handshake_done.set_result(None)
 
-    def _impostor(self, hello: Local, *, is_caller: bool) -> str | None:
+    def _identity_mismatch(self, hello: Local, *, is_caller: bool) -> str | None:
         if self._channel is None:
             return None
         known = None if hello.node == NOBODY else self._owner.name_of(hello.node)
-        return impostor(hello, self._channel.peer, known, is_caller=is_caller)
+        return identity_mismatch(hello, self._channel.peer, known, is_caller=is_caller)
 
-    def _refuse(self, objection: str) -> None:
+    def _refuse(self, reason: str) -> None:
         """At the listening end, send the reason for rejecting the peer, and close."""
-        self._owner.refused(self._host, objection)
-        self._write(encode(frame_of(Kind.REFUSED, objection)))
-        self.close(objection)
+        self._owner.record_refusal(self._host, reason)
+        self._write(encode(frame_of(Kind.REFUSED, reason)))
+        self.close(reason)
 
-    def _say_hello(self) -> None:
+    def _send_hello(self) -> None:
         local = self._dialled_as or self._owner.local
         is_bulk = self.is_bulk and self.has_dialled
         self._write(encode(hello_frame(local, self._owner.wall(), is_bulk=is_bulk)))
 
     def _become_open(self, peer: NodeId, name: str, wall: Millis) -> None:
-        assert self._state is _State.GREETING
+        assert self._state is _State.HANDSHAKE
         self.peer, self.name = peer, name
         self._state = _State.OPEN
         if self._timer is not None:
             self._timer.cancel()
-        self._owner.opened(self, wall)
+        self._owner.on_opened(self, wall)
 
     def _failed(self, error: PeerError) -> None:
         """Close after a protocol error. Report it to the dialler during a handshake, otherwise to the owner."""
-        if self._dialled_as is not None and not self.greeted.done():
-            self.greeted.set_exception(error)
+        if self._dialled_as is not None and not self.handshake_done.done():
+            self.handshake_done.set_exception(error)
         else:
-            self._owner.refused(self.peer or self._host, str(error))
+            self._owner.record_refusal(self.peer or self._host, str(error))
         self.close(str(error))
 
-    def _fail_greeting(self, why: PeerError) -> None:
-        if not self.greeted.done():
-            self.greeted.set_exception(why)
-        self.close(str(why))
+    def _fail_handshake(self, error: PeerError) -> None:
+        if not self.handshake_done.done():
+            self.handshake_done.set_exception(error)
+        self.close(str(error))
 
-    def _wait_at_most(self, seconds: float) -> None:
+    def _set_timeout(self, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._late_to_greet)
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._on_handshake_timeout)
 
-    def _late_to_greet(self) -> None:
+    def _on_handshake_timeout(self) -> None:
         if self._state is _State.UNKNOWN and self._unknown is not None:
             self._refuse(f"no node {self._unknown[0].node} is known here; try again")
         else:
             self.close("it did not greet in time")
 
 
-def _look_at(future: asyncio.Future[None]) -> None:
+def _retrieve_exception(future: asyncio.Future[None]) -> None:
     """Retrieve the future's exception, so that asyncio does not log it if the dialler has stopped waiting."""
     if not future.cancelled():
         future.exception()

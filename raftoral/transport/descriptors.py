@@ -10,7 +10,7 @@ from typing import Final
 
 from raftoral.system import allow_open_files, open_files_max
 
-ENOUGH: Final = 65_536
+OPEN_FILES_WANTED: Final = 65_536
 """The highest limit to request. Some child programs iterate over every possible descriptor."""
 CONNECTIONS_MAX: Final = 1_000
 ACCEPTED_AT_ONCE: Final = 32
@@ -19,7 +19,7 @@ ACCEPTED_AT_ONCE: Final = 32
 
 def raise_limit() -> None:
     """Raise the process's soft limit on open files, as far as the hard limit allows."""
-    allow_open_files(ENOUGH)
+    allow_open_files(OPEN_FILES_WANTED)
 
 
 def connections_max() -> int:

@@ -100,28 +100,28 @@ class Decoder:
     def __init__(self) -> None:
         self._buffer = b""
         self._at = 0
-        self._later: list[bytes] = []
-        self._missing = 0  # bytes still needed in `_later` before joining is worthwhile
-        self._broken: PeerError | None = None
+        self._pending: list[bytes] = []
+        self._missing = 0  # bytes still needed in `_pending` before joining is worthwhile
+        self._error: PeerError | None = None
 
     def receive(self, data: bytes) -> None:
         """Add received bytes to the buffer."""
-        if self._at == len(self._buffer) and not self._later:
+        if self._at == len(self._buffer) and not self._pending:
             self._buffer, self._at, self._missing = data, 0, 0
             return
         # Join only once the frame is complete, so that a frame sent byte by byte still takes linear time.
-        self._later.append(data)
+        self._pending.append(data)
         self._missing -= len(data)
         if self._missing <= 0:
-            self._buffer = b"".join((self._buffer[self._at :], *self._later))
+            self._buffer = b"".join((self._buffer[self._at :], *self._pending))
             self._at = 0
-            self._later = []
+            self._pending = []
 
     def next_frame(self) -> Frame | None:
         """Return the next complete frame, or None if more bytes are needed."""
-        if self._broken is not None:
-            raise self._broken
-        if self._later:
+        if self._error is not None:
+            raise self._error
+        if self._pending:
             return None
         buffer, at = self._buffer, self._at
         if len(buffer) - at < _HEADER_BYTES:
@@ -129,7 +129,7 @@ class Decoder:
             return None
         length, checksum = _HEADER.unpack_from(buffer, at)
         if length > FRAME_BYTES_MAX:
-            raise self._break(f"a frame of {length:,} bytes; {FRAME_BYTES_MAX:,} is the most")
+            raise self._fail(f"a frame of {length:,} bytes; {FRAME_BYTES_MAX:,} is the most")
         start = at + _HEADER_BYTES
         end = start + length
         if end > len(buffer):
@@ -137,35 +137,35 @@ class Decoder:
             return None
         record = memoryview(buffer)[start:end]
         if crc32(record) != checksum:
-            raise self._break("a frame whose checksum does not fit")
+            raise self._fail("a frame whose checksum does not fit")
         self._at = end
         if not buffer.startswith(_RAFT_HEAD, start):
             return self._frame(record)
         try:
             frame: Frame = _read_raft(record)
         except UNREADABLE as error:
-            raise self._break(f"a RAFT frame that is none: {error}") from None
+            raise self._fail(f"a RAFT frame that is none: {error}") from None
         if frame.group != MANAGEMENT:
-            raise self._break("a RAFT frame of one group")
+            raise self._fail("a RAFT frame of one group")
         return frame
 
     def _frame(self, record: memoryview) -> Frame:
         try:
             fields = unpack_record(record)
         except CorruptionError as error:
-            raise self._break(str(error)) from None
+            raise self._fail(str(error)) from None
         if len(fields) != 3:
-            raise self._break(f"a frame of {len(fields)} fields instead of 3")
+            raise self._fail(f"a frame of {len(fields)} fields instead of 3")
         kind, group, body = fields
         if type(kind) is not int or not 0 <= kind < len(_KINDS) or kind == Kind.RAFT:
-            raise self._break(f"a frame of the unknown kind {kind!r:.40}")
+            raise self._fail(f"a frame of the unknown kind {kind!r:.40}")
         if type(group) is not int or group < 0 or type(body) is not list:
-            raise self._break(f"a {_KINDS[kind].name} frame with fields of the wrong types")
+            raise self._fail(f"a {_KINDS[kind].name} frame with fields of the wrong types")
         return Frame(_KINDS[kind], GroupId(group), body)
 
-    def _break(self, why: str) -> PeerError:
-        self._broken = PeerError(f"the peer sent {why}")
-        return self._broken
+    def _fail(self, reason: str) -> PeerError:
+        self._error = PeerError(f"the peer sent {reason}")
+        return self._error
 
 
 def fields_of(frame: Frame, *kinds: type) -> list[Any]:

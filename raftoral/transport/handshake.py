@@ -16,7 +16,7 @@ from raftoral.ids import NOBODY, Millis, NodeId
 from raftoral.transport.base import NAME_LENGTH_MAX, Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Frame, Kind, fields_of, frame_of
 
-STRANGERS_MAX: Final = 64
+UNIDENTIFIED_MAX: Final = 64
 STARTING: Final = "the called node is still starting"
 
 
@@ -46,9 +46,9 @@ def objection(
             return f"it speaks protocol {version}, this node {PROTOCOL_VERSION}"
         case Local(node=0) if is_bulk:
             return "a node without an id sends no snapshots"
-        case Local(cluster="", node=0) if strangers <= STRANGERS_MAX:
+        case Local(cluster="", node=0) if strangers <= UNIDENTIFIED_MAX:
             return None
-        case Local(node=0) if strangers > STRANGERS_MAX:
+        case Local(node=0) if strangers > UNIDENTIFIED_MAX:
             return "too many strangers at once; try again"
         case _ if mine.node == NOBODY:
             return STARTING
@@ -62,7 +62,9 @@ def objection(
             return None
 
 
-def impostor(hello: Local, certified: str, known: str | None, *, is_caller: bool) -> str | None:
+def identity_mismatch(
+    hello: Local, certified: str, known: str | None, *, is_caller: bool
+) -> str | None:
     """Return the reason why ``hello`` does not match the certificate's name ``certified``, or None.
 
     ``known`` is the name registered for the claimed id, or None if this node does not know the id. ``is_caller``

@@ -47,7 +47,7 @@ def _holds(process: Path, sockets: set[str]) -> bool:
 
 def _command(process: Path) -> str:
     try:
-        words = (process / "cmdline").read_bytes().split(b"\0")
+        arguments = (process / "cmdline").read_bytes().split(b"\0")
     except OSError:
         return "unknown"
-    return b" ".join(words).decode(errors="replace").strip()[:120]
+    return b" ".join(arguments).decode(errors="replace").strip()[:120]

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 CALL_BYTES_MAX: Final = 768 * 1024
 """The largest request or response: comfortably more than a command or a page of history."""
 
-SERVED_AT_ONCE_MAX: Final = 1_000
+CONCURRENT_CALLS_MAX: Final = 1_000
 """Maximum number of peers' calls that are served concurrently. Further calls are refused."""
 
 log = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class Rpc:
 
     def __init__(self) -> None:
         self._methods: dict[str, _Method] = {}
-        self._asked: dict[int, tuple[Link, asyncio.Future[Value]]] = {}
+        self._pending: dict[int, tuple[Link, asyncio.Future[Value]]] = {}
         self._serving: set[asyncio.Task[None]] = set()
         self._last_id = 0
 
@@ -90,43 +90,45 @@ class Rpc:
         """Call ``method`` over ``link`` and return the response. See `Transport.call` for the errors."""
         self._last_id += 1
         request_id = self._last_id
-        answer: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
         if not link.send(
             frame_of(Kind.REQUEST, request_id, method, pack_message(body, CALL_BYTES_MAX))
         ):
             raise Unavailable(f"node {link.peer} takes no more calls just now; try again")
         link.flush()
-        self._asked[request_id] = (link, answer)
+        self._pending[request_id] = (link, response)
         try:
             async with asyncio.timeout(timeout):
-                return await answer
+                return await response
         except TimeoutError:
-            raise _no_answer(method, timeout) from None
+            raise _timeout_error(method, timeout) from None
         finally:
-            self._asked.pop(request_id, None)
+            self._pending.pop(request_id, None)
 
-    async def call_here(self, node: NodeId, method: str, body: Value, timeout: float) -> Value:
+    async def call_local(self, node: NodeId, method: str, body: Value, timeout: float) -> Value:
         """Call a handler of this node. Request and response pass through the codec, as in a remote call."""
         served = self._methods.get(method)
         if served is None:
             raise _no_such_call(method)
         try:
             async with asyncio.timeout(timeout):
-                return _as_sent(await served.handler(node, _as_sent(body)))
+                return _round_trip(await served.handler(node, _round_trip(body)))
         except TimeoutError:
-            raise _no_answer(method, timeout) from None
+            raise _timeout_error(method, timeout) from None
 
     def on_reply(self, frame: Frame) -> None:
         """Complete the call that a REPLY frame belongs to. A late reply is dropped."""
         request_id, value, error = fields_of(frame, int, object, object)
-        _link, answer = self._asked.get(request_id, (None, None))
-        if answer is None or answer.done():
+        _link, response = self._pending.get(request_id, (None, None))
+        if response is None or response.done():
             return
         if error is not None:
-            answer.set_exception(_error_of(error) if value is None else _described(value))
+            response.set_exception(
+                _error_from_record(error) if value is None else _error_from_fields(value)
+            )
             return
         try:
-            answer.set_result(unpack_message(value))
+            response.set_result(unpack_message(value))
         except (CorruptionError, TypeError):
             raise PeerError("the peer sent an answer that holds no value") from None
 
@@ -140,7 +142,7 @@ class Rpc:
         method = self._methods.get(name)
         if method is None or (link.peer == NOBODY and not method.open_to_strangers):
             self._reply(link, request_id, _no_such_call(name))
-        elif len(self._serving) >= SERVED_AT_ONCE_MAX:
+        elif len(self._serving) >= CONCURRENT_CALLS_MAX:
             self._reply(link, request_id, Unavailable("too many calls at once; try again"))
         else:
             task = asyncio.get_running_loop().create_task(
@@ -151,9 +153,9 @@ class Rpc:
 
     def link_lost(self, link: Link) -> None:
         """Fail the calls that were sent over ``link``."""
-        for asked_over, answer in self._asked.values():
-            if asked_over is link and not answer.done():
-                answer.set_exception(
+        for call_link, response in self._pending.values():
+            if call_link is link and not response.done():
+                response.set_exception(
                     ProposalUnknown(f"the connection to node {link.peer} broke before the answer")
                 )
 
@@ -187,7 +189,7 @@ class Rpc:
         link.flush()
 
 
-def _as_sent(message: Value) -> Value:
+def _round_trip(message: Value) -> Value:
     return unpack_message(pack_message(message, CALL_BYTES_MAX))
 
 
@@ -203,7 +205,7 @@ def _no_such_call(method: str) -> UsageError:
     return UsageError(f"there is no call {method!r:.60} for you here")
 
 
-def _no_answer(method: str, timeout: float) -> ProposalUnknown:
+def _timeout_error(method: str, timeout: float) -> ProposalUnknown:
     return ProposalUnknown(f"no answer to {method} within {timeout:g} s; it may still take effect")
 
 
@@ -211,7 +213,7 @@ def _no_answer(method: str, timeout: float) -> ProposalUnknown:
 _BY_CODE: Final = errors.plain_kinds()
 
 
-def _described(data: bytes) -> RaftoralError:
+def _error_from_fields(data: bytes) -> RaftoralError:
     """Rebuild an error from the fields that a peer sent."""
     try:
         return errors.from_fields(dict(unpack_message(data)))  # type: ignore[arg-type]
@@ -235,7 +237,7 @@ def _error_record(error: RaftoralError) -> list[Any]:
             return [error.code, str(error)]
 
 
-def _error_of(record: object) -> RaftoralError:
+def _error_from_record(record: object) -> RaftoralError:
     """Rebuild an error, with its class, from the record that releases up to 0.3 send."""
     try:
         match record:

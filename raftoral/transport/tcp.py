@@ -88,9 +88,9 @@ class TcpTransport:
         self._listen = listen
         self._chance = chance
         self._tls = tls
-        self._takes_all_users = insecure or (tls is not None and tls.mode == "require")
-        self._most = connections_max()
-        self._told: set[tuple[NodeId | str, str]] = set()
+        self._accepts_all_users = insecure or (tls is not None and tls.mode == "require")
+        self._connections_max = connections_max()
+        self._logged: set[tuple[NodeId | str, str]] = set()
         self._server: asyncio.Server | None = None
         self._peers: dict[NodeId, str] = {}
         self._dialling: dict[NodeId, asyncio.Task[None]] = {}
@@ -114,20 +114,20 @@ class TcpTransport:
         host, port = split_address(self._listen)
         try:
             self._server = await asyncio.get_running_loop().create_server(
-                self._answering, host, port, backlog=ACCEPTED_AT_ONCE
+                self._new_incoming, host, port, backlog=ACCEPTED_AT_ONCE
             )
         except OSError as error:
             holder = holder_of(port) if error.errno == errno.EADDRINUSE else None
-            why = f"{holder} listens there" if holder else error.strerror or str(error)
+            reason = f"{holder} listens there" if holder else error.strerror or str(error)
             raise UsageError(
-                f"cannot listen on {self._listen} for peers: {why}; "
+                f"cannot listen on {self._listen} for peers: {reason}; "
                 "choose another address or stop the process that holds it"
             ) from None
         for sock in self._server.sockets:
             close_in_forks(sock.fileno())
 
-    def _answering(self) -> Connection:
-        return Connection(self, None, channel=self._tls.answer() if self._tls else None)
+    def _new_incoming(self) -> Connection:
+        return Connection(self, None, channel=self._tls.accept() if self._tls else None)
 
     @property
     def address(self) -> str:
@@ -210,10 +210,10 @@ class TcpTransport:
         """Close the connection to a silent peer."""
         self._close_all(node, "it fell silent")
 
-    def _close_all(self, node: NodeId, why: str) -> None:
+    def _close_all(self, node: NodeId, reason: str) -> None:
         for connections in (self._open, self._bulk_out, self._bulk_in):
             if (connection := connections.get(node)) is not None:
-                connection.close(why)
+                connection.close(reason)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Set the other nodes of the cluster, with their addresses."""
@@ -233,7 +233,7 @@ class TcpTransport:
     def names_changed(self) -> None:
         """Resume the handshakes that were waiting for `name_of` to learn a peer's id."""
         for connection in list(self._all):
-            connection.answer_if_known()
+            connection.resume_if_known()
 
     # -------------------------------------------------------------- calls
     def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
@@ -245,7 +245,7 @@ class TcpTransport:
         if isinstance(target, str):
             return await self._call_address(target, method, body, timeout)
         if target == self._local.node:
-            return await self.rpc.call_here(target, method, body, timeout)
+            return await self.rpc.call_local(target, method, body, timeout)
         connection = self._open.get(target)
         if connection is None:
             raise Unavailable(f"node {target} is not connected; try again")
@@ -253,11 +253,11 @@ class TcpTransport:
 
     async def _call_address(self, address: str, method: str, body: Value, timeout: float) -> Value:
         deadline = asyncio.get_running_loop().time() + timeout
-        stranger = Local(self._local.cluster, NOBODY, self._local.name)
-        connection = await self._connect(address, stranger, timeout)
+        unidentified = Local(self._local.cluster, NOBODY, self._local.name)
+        connection = await self._connect(address, unidentified, timeout)
         try:
-            rest = max(0.0, deadline - asyncio.get_running_loop().time())
-            return await self.rpc.call(connection, method, body, rest)
+            remaining = max(0.0, deadline - asyncio.get_running_loop().time())
+            return await self.rpc.call(connection, method, body, remaining)
         finally:
             connection.close("the call ended")
 
@@ -292,7 +292,7 @@ class TcpTransport:
                 await connection.lost.wait()
             except (Unavailable, PeerError, UsageError) as error:
                 if is_bulk or node not in self._open:
-                    self.refused(node, str(error))
+                    self.record_refusal(node, str(error))
             # Add jitter, so that two restarted nodes do not retry in lockstep.
             seconds = (pause_ms + self._chance(pause_ms)) / 1_000
             await (asyncio.sleep(seconds) if is_bulk else self._pause(node, seconds))
@@ -316,7 +316,7 @@ class TcpTransport:
     ) -> Connection:
         """Dial ``address`` and return the connection after its handshake. Raises `Unavailable` or `PeerError`.
 
-        ``node`` is the node that must respond; None accepts any. ``address`` may be a result of `all_at`.
+        ``node`` is the node that must respond; None accepts any. ``address`` may be a result of `resolve_all`.
         """
         name, _, at = address.rpartition("/")
         host, port = split_address(at)
@@ -327,7 +327,7 @@ class TcpTransport:
         try:
             async with asyncio.timeout(timeout):
                 await loop.create_connection(lambda: connection, host, port)
-                await connection.greeted
+                await connection.handshake_done
         except TimeoutError:
             connection.close("it did not greet in time")
             raise Unavailable(f"{address} does not answer; try again") from None
@@ -350,25 +350,25 @@ class TcpTransport:
             raise Unavailable(f"which certificate node {node} has is not known here yet")
         return self._tls.dial_node(name)
 
-    def refused(self, whom: NodeId | str, why: str) -> None:
+    def record_refusal(self, peer: NodeId | str, reason: str) -> None:
         """Record why there is no connection with a peer, and log each distinct reason once."""
-        if len(self._told) >= REFUSALS_MAX:
-            self._told.clear()
+        if len(self._logged) >= REFUSALS_MAX:
+            self._logged.clear()
             self.refusals.clear()
-        self.refusals[whom] = why
-        if (whom, why) not in self._told:
-            self._told.add((whom, why))
-            is_usual = STARTING in why or (isinstance(whom, int) and self.has_stopped(whom))
-            level = logging.INFO if is_usual else logging.WARNING
-            log.log(level, "no connection with %s: %s", _named(whom), why)
+        self.refusals[peer] = reason
+        if (peer, reason) not in self._logged:
+            self._logged.add((peer, reason))
+            is_expected = STARTING in reason or (isinstance(peer, int) and self.has_stopped(peer))
+            level = logging.INFO if is_expected else logging.WARNING
+            log.log(level, "no connection with %s: %s", _peer_label(peer), reason)
 
     # -------------------------------------------------------------- called by connections
-    def objection(self, hello: Local, version: int, *, is_bulk: bool) -> str | None:
+    def rejection(self, hello: Local, version: int, *, is_bulk: bool) -> str | None:
         """Return the reason to reject a dialling node, or None."""
         strangers = sum(1 for other in self._all if other.peer == NOBODY)
-        why = objection(self._local, hello, version, strangers=strangers, is_bulk=is_bulk)
-        if why is not None or hello.node == NOBODY:
-            return why
+        reason = objection(self._local, hello, version, strangers=strangers, is_bulk=is_bulk)
+        if reason is not None or hello.node == NOBODY:
+            return reason
         if self.is_removed(hello.node):
             return REMOVED
         other = self._open.get(hello.node)
@@ -376,11 +376,11 @@ class TcpTransport:
             return None
         if other.name != hello.name:
             return f"node {hello.node} is connected as {other.name!r}, not as {hello.name!r}"
-        if not is_bulk and hello.node < self._local.node and self._is_lasting(other):
+        if not is_bulk and hello.node < self._local.node and self._is_preferred(other):
             return f"node {hello.node} is connected already; try again"
         return None
 
-    def _is_lasting(self, connection: Connection) -> bool:
+    def _is_preferred(self, connection: Connection) -> bool:
         """Whether the higher id dialled this connection, which makes it the one to keep if both dialled."""
         return connection.has_dialled == (connection.peer < self._local.node)
 
@@ -388,7 +388,7 @@ class TcpTransport:
         """Return whether this node knows of no node with this id."""
         return node != NOBODY and self.name_of(node) is None
 
-    def opened(self, connection: Connection, wall: Millis) -> None:
+    def on_opened(self, connection: Connection, wall: Millis) -> None:
         """Register a connection whose handshake succeeded, resolving any duplicate."""
         if connection.peer == NOBODY:
             return
@@ -397,20 +397,22 @@ class TcpTransport:
             connections = self._bulk_out if connection.has_dialled else self._bulk_in
         former = connections.get(connection.peer)
         if former is not None:
-            if not connection.is_bulk and self._is_lasting(former) > self._is_lasting(connection):
+            if not connection.is_bulk and self._is_preferred(former) > self._is_preferred(
+                connection
+            ):
                 connection.close("the other end has dialled as well")
                 return
             former.close("the peer connected anew")
         connections[connection.peer] = connection
         self.refusals.pop(connection.peer, None)
-        self._told = {(whom, why) for whom, why in self._told if whom != connection.peer}
+        self._logged = {(peer, reason) for peer, reason in self._logged if peer != connection.peer}
         if not connection.is_bulk:
             self._refusing.discard(connection.peer)
             if (pause := self._pauses.pop(connection.peer, None)) is not None:
                 pause.set()
             self.on_peer_up(connection.peer, wall)
 
-    def began(self, connection: Connection) -> str | None:
+    def on_connected(self, connection: Connection) -> str | None:
         """Register a newly connected socket. Return the reason to close it, or None."""
         self._all.add(connection)
         close_in_forks(connection.fileno)
@@ -418,15 +420,18 @@ class TcpTransport:
         if self._closed:
             return "this node stops"
         # Only accepted connections count, so that a flood of them cannot stop this node from dialling.
-        if connection.has_dialled or sum(not each.has_dialled for each in self._all) <= self._most:
+        if (
+            connection.has_dialled
+            or sum(not each.has_dialled for each in self._all) <= self._connections_max
+        ):
             return None
         return "too many connections"
 
-    def stranger(self, sock: socket.socket) -> str | None:
+    def user_rejection(self, sock: socket.socket) -> str | None:
         """Return the reason to reject a local process because of its user, or None."""
-        return None if self._takes_all_users else stranger(sock)
+        return None if self._accepts_all_users else stranger(sock)
 
-    def ended(self, connection: Connection) -> None:
+    def on_closed(self, connection: Connection) -> None:
         """Unregister a connection that either end has closed."""
         if connection in self._all:
             self._all.discard(connection)
@@ -450,8 +455,8 @@ def _is_refusal(error: OSError) -> bool:
     return error.errno == errno.ECONNREFUSED or f"[Errno {errno.ECONNREFUSED}]" in str(error)
 
 
-def _named(whom: NodeId | str) -> str:
-    return whom if isinstance(whom, str) else f"node {whom}"
+def _peer_label(peer: NodeId | str) -> str:
+    return peer if isinstance(peer, str) else f"node {peer}"
 
 
 def _ignore(*_arguments: Any) -> None:

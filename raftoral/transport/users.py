@@ -29,10 +29,10 @@ _ANY_STATE: Final = 0xFFFF_FFFF
 _NO_COOKIE: Final = 0xFFFF_FFFF
 
 _HEADER: Final = struct.Struct("=IHHII")
-_ASKED: Final = struct.Struct("=BBBxI")
-_ENDS: Final = struct.Struct("!HH16s16s")
+_QUERY: Final = struct.Struct("=BBBxI")
+_ENDPOINTS: Final = struct.Struct("!HH16s16s")
 _REST: Final = struct.Struct("=III")
-_ANSWER: Final = struct.Struct("=BBBB48xIIII")
+_RESPONSE: Final = struct.Struct("=BBBB48xIIII")
 """Family, state, two timers; the socket's endpoints; then expiry, two queues, and the user id."""
 
 
@@ -48,7 +48,7 @@ def stranger(sock: socket.socket) -> str | None:
     except OSError:
         return "the connection is closed already"
     address = ip_of(client[0])
-    if address is None or not address.is_loopback or not is_known():
+    if address is None or not address.is_loopback or not is_supported():
         return None
     user = user_of((client[0], client[1]), (server[0], server[1]))
     if user in (os.geteuid(), 0):
@@ -62,7 +62,7 @@ def stranger(sock: socket.socket) -> str | None:
 
 
 @cache
-def is_known() -> bool:
+def is_supported() -> bool:
     """Return whether this system reports who owns a connection, as Linux does. If not, log a warning once."""
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -83,19 +83,21 @@ def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
     """
     family = socket.AF_INET6 if ":" in client[0] else socket.AF_INET
     try:
-        ends = [socket.inet_pton(family, host) for host in (client[0], server[0])]
+        addresses = [socket.inet_pton(family, host) for host in (client[0], server[0])]
     except OSError:  # Not an IP address: some servers report their name.
         return None
-    asked = _ASKED.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE)
-    asked += _ENDS.pack(client[1], server[1], *ends) + _REST.pack(0, _NO_COOKIE, _NO_COOKIE)
-    size = _HEADER.size + len(asked)
+    request = _QUERY.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE)
+    request += _ENDPOINTS.pack(client[1], server[1], *addresses) + _REST.pack(
+        0, _NO_COOKIE, _NO_COOKIE
+    )
+    size = _HEADER.size + len(request)
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _SOCK_DIAG) as kernel:
-            kernel.send(_HEADER.pack(size, _BY_FAMILY, _REQUEST, 0, 0) + asked)
-            answer = kernel.recv(4096)
+            kernel.send(_HEADER.pack(size, _BY_FAMILY, _REQUEST, 0, 0) + request)
+            response = kernel.recv(4096)
     except (OSError, AttributeError):  # Other systems have no netlink.
         return None
-    if _HEADER.unpack_from(answer)[1] != _BY_FAMILY:
+    if _HEADER.unpack_from(response)[1] != _BY_FAMILY:
         return None
-    _, state, _, _, _, _, _, user = _ANSWER.unpack_from(answer, _HEADER.size)
+    _, state, _, _, _, _, _, user = _RESPONSE.unpack_from(response, _HEADER.size)
     return user if state == _ESTABLISHED else None

@@ -30,7 +30,7 @@ class Beside(Host):
         """Begin a round unless one is being written; the end of that begins the next."""
         if self._writing or self._stopped is not None:
             return
-        work = self._ready(news=True)
+        work = self._collect_ready(announce_commit=True)
         for group, ready in work:
             self._post(group, ready.messages)
         self._send()
@@ -51,7 +51,7 @@ class Beside(Host):
         self._writing = True
         self._pool = self._pool or ThreadPoolExecutor(1)
         done = self._pool.submit(store._disk.write, batch, sync=True)
-        loop = self._the_loop()
+        loop = self._get_loop()
         done.add_done_callback(lambda ended: loop.call_soon_threadsafe(self._written, work, ended))
 
     def _written(self, work: list[tuple[Group, Ready]], ended: Future[None]) -> None:

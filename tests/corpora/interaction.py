@@ -508,7 +508,7 @@ def _config(block: Block, node: NodeId) -> Config:
         id=node,
         election_ticks=_ELECTION_TICKS,
         heartbeat_ticks=1,
-        chance=lambda _: 0,
+        random_below=lambda _: 0,
         message_bytes_max=NO_LIMIT,
         committed_bytes_max=_number(block, "max-committed-size-per-ready", NO_LIMIT),
         inflight_max=_number(block, "inflight", 2**31),

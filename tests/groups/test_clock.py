@@ -33,9 +33,9 @@ class Machines:
         """Hear from all peers, then look, as a host does on each beat."""
         for machine in (1, 2):
             self.peers.heard(NodeId(machine))
-            self.peers.told(NodeId(machine), self.wall(machine))
+            self.peers.record_wall(NodeId(machine), self.wall(machine))
         self.clock.now()
-        self.peers.look()
+        self.peers.update_median()
 
     def wait(self, seconds: int) -> int:
         """Let time pass; return by how much the group's time went on."""
@@ -158,8 +158,8 @@ def test_a_peer_counts_for_a_minute_after_it_was_heard_last() -> None:
     assert machines.peers.off_by() == HOUR
     machines.seconds += 59
     machines.passed += 59_000
-    machines.peers.look()
+    machines.peers.update_median()
     assert machines.peers.off_by() == HOUR
     machines.seconds += 2
-    machines.peers.look()
+    machines.peers.update_median()
     assert (machines.peers.off_by(), machines.peers.offsets()) == (0, {})

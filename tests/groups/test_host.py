@@ -26,7 +26,7 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.groups.clock import SystemClock
-from raftoral.groups.host import PATIENCE_ELECTIONS, Host
+from raftoral.groups.host import QUORUM_LOSS_TIMEOUTS, Host
 from raftoral.groups.proposals import Proposal
 from raftoral.groups.router import Router
 from raftoral.ids import GroupId, Index, NodeId, Term
@@ -65,7 +65,7 @@ def test_without_a_majority_requests_fail_soon_and_say_who_is_missing() -> None:
         await asyncio.gather(one.kill(), two.kill())
         loop = asyncio.get_running_loop()
         began = loop.time()
-        patience = PATIENCE_ELECTIONS * cluster.config.election_seconds
+        patience = QUORUM_LOSS_TIMEOUTS * cluster.config.election_seconds
         missing = f"nodes {min(one.id, two.id)} and {max(one.id, two.id)} do not answer"
         for _ in range(2):
             asked = [
@@ -93,14 +93,14 @@ def test_a_cancellation_that_comes_with_the_answer_is_not_lost() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, _, _ = await cluster.three()
         reads = leader.host.groups[G1].reads
-        ask = reads.ask
+        ask = reads.add
         asked: list[asyncio.Future[None]] = []
 
         def asking(answer: asyncio.Future[None]) -> None:
             asked.append(answer)
             ask(answer)
 
-        reads.ask = asking  # type: ignore[method-assign]
+        reads.add = asking  # type: ignore[method-assign]
         waiting = asyncio.ensure_future(leader.host.read_barrier(G1, 60))
         await asyncio.sleep(0)
         asked[0].set_result(None)
@@ -710,7 +710,7 @@ def test_a_slow_disk_does_not_lead() -> None:
         assert leader.host.slow_syncs > 0
         assert leader.leadership[-1] == (G1, False)
 
-    run(test, dataclasses.replace(QUICK, slow_disk_reign_ms=0))
+    run(test, dataclasses.replace(QUICK, slow_disk_tenure_ms=0))
 
 
 def test_where_all_disks_are_slow_somebody_leads() -> None:
@@ -734,7 +734,7 @@ def test_where_all_disks_are_slow_somebody_leads() -> None:
         assert 1 <= len(transfers) <= 3
         assert all(node.host.slow_syncs > 10 for node in nodes)
 
-    run(test, dataclasses.replace(QUICK, slow_disk_reign_ms=0))
+    run(test, dataclasses.replace(QUICK, slow_disk_tenure_ms=0))
 
 
 def test_a_new_leader_with_a_slow_disk_stays_for_a_while() -> None:
@@ -746,7 +746,7 @@ def test_a_new_leader_with_a_slow_disk_stays_for_a_while() -> None:
         for n in range(20):
             await one.host.propose(G1, b"%d" % n, 5)
         assert leader.host.slow_syncs > 0
-        assert leader.host.groups[G1].handed_over == -math.inf
+        assert leader.host.groups[G1].last_handover_at == -math.inf
 
     run(test)
 
@@ -837,7 +837,7 @@ def test_a_node_with_a_wrong_clock_does_not_lead() -> None:
         leader.clock.ahead_ms = 0
         await until(lambda: leader.host.groups[G1].raw.may_lead)
 
-    run(test, dataclasses.replace(QUICK, slow_disk_reign_ms=0))
+    run(test, dataclasses.replace(QUICK, slow_disk_tenure_ms=0))
 
 
 def test_leadership_is_never_handed_to_a_wrong_clock() -> None:
@@ -875,7 +875,7 @@ def test_a_group_is_led_also_where_all_its_clocks_are_wrong() -> None:
         assert one.host.clock_is_off
         assert two.host.clock_is_off
 
-    run(test, dataclasses.replace(QUICK, slow_disk_reign_ms=0))
+    run(test, dataclasses.replace(QUICK, slow_disk_tenure_ms=0))
 
 
 def test_a_group_is_on_time_after_its_machines_slept() -> None:
@@ -1103,10 +1103,10 @@ def test_a_drain_looks_at_no_group_without_work() -> None:
         idle = leader.host.groups[G2].raw
         has_ready, looks = idle.has_ready, 0
 
-        def looking(*, news: bool = True) -> bool:
+        def looking(*, announce_commit: bool = True) -> bool:
             nonlocal looks
             looks += 1
-            return has_ready(news=news)
+            return has_ready(announce_commit=announce_commit)
 
         idle.has_ready = looking  # type: ignore[method-assign]  # counts, passes on
         began = asyncio.get_running_loop().time()

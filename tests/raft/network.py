@@ -182,7 +182,7 @@ class Network:
     def start(self, node: NodeId, log: MemoryLog, applied: Index, **options: Any) -> Member:
         """Start a member over ``log``, as after a crash."""
         settings = {"election_ticks": 10, "heartbeat_ticks": 1, **self.options, **options}
-        config = Config(id=node, chance=self.random.randrange, **settings)
+        config = Config(id=node, random_below=self.random.randrange, **settings)
         member = Member(RawNode(config, log, applied), log)
         if node in self.members:
             member.applied = [e for e in self.members[node].applied if e.index <= applied]

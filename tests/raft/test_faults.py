@@ -83,7 +83,7 @@ class Simulation:
             id=node,
             election_ticks=10,
             heartbeat_ticks=2,
-            chance=self.random.randrange,
+            random_below=self.random.randrange,
             message_bytes_max=self.random.choice([0, 60, 10_000]),
             inflight_max=self.random.choice([1, 3, 100]),
             inflight_bytes_max=self.random.choice([0, 50]),

@@ -172,25 +172,25 @@ def test_a_commit_index_waits_for_entries() -> None:
     """What followers may commit is told by the next entries; on its own only where it is asked."""
     network, leader = committed_by_leader()
     assert leader.commit == leader.status().last
-    ready = leader.ready(news=False)
-    assert (ready.messages, leader.has_news) == ([], True)
+    ready = leader.ready(announce_commit=False)
+    assert (ready.messages, leader.has_unsent_commit) == ([], True)
     network.members[NODE].store(ready)
     leader.advance()
-    assert not leader.has_ready(news=False)
+    assert not leader.has_ready(announce_commit=False)
     assert leader.has_ready()
     leader.propose(b"second")
-    sent = leader.ready(news=False).messages
+    sent = leader.ready(announce_commit=False).messages
     assert [(m.commit, len(m.entries)) for m in sent] == [(leader.commit, 1)] * 2
-    assert not leader.has_news
+    assert not leader.has_unsent_commit
 
 
 def test_one_follower_may_be_told_of_a_commit_ahead_of_the_others() -> None:
     """Who asks for it is told once, without entries; the others still wait for theirs."""
     network, leader = committed_by_leader()
     for node in (2, 2, 9):
-        leader.tell_commit(NodeId(node))
-    sent = leader.ready(news=False).messages
+        leader.send_commit(NodeId(node))
+    sent = leader.ready(announce_commit=False).messages
     assert [(m.to, m.commit, len(m.entries)) for m in sent] == [(2, leader.commit, 0)]
-    assert leader.has_news
-    network[2].tell_commit(NODE)
+    assert leader.has_unsent_commit
+    network[2].send_commit(NODE)
     assert not network[2].has_ready()

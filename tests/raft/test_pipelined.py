@@ -54,7 +54,7 @@ class Slow:
         self.written.clear()
         self.machine.clear()
         settings = {"election_ticks": 5, "heartbeat_ticks": 1, **self.options}
-        config = Config(id=self.node, chance=self.chance, pipelined=True, **settings)
+        config = Config(id=self.node, random_below=self.chance, pipelined=True, **settings)
         applied = self.applied[-1].index if self.applied else self.log.base.index
         self.raw = RawNode(config, self.log, applied)
 
@@ -159,7 +159,7 @@ class SlowGroup:
             if raw.role is Role.LEADER:
                 assert self.leaders.setdefault(raw.term, raw.id) == raw.id
             assert log.applied <= log.applying <= log.committed
-            assert log.stable <= log.handed <= log.last
+            assert log.stable <= log.offered <= log.last
             for ready in member.disk:
                 # Nothing on its way to the disk goes over what counts as stored.
                 assert not ready.entries or ready.entries[0].index > log.stable

@@ -85,7 +85,7 @@ def test_replication_runs_ahead_until_the_window_is_full() -> None:
     progress.acknowledge(Index(2))
     progress.inflights.free_to(Index(2))
     assert not paused(progress)
-    assert progress.may_carry
+    assert progress.may_send_entries
 
 
 def test_a_snapshot_stops_everything_until_it_is_settled() -> None:
@@ -123,7 +123,7 @@ def test_a_refusal_steps_back_unless_it_is_old(
     """A refusal lowers `next` to the hint, never to the match or below, and old ones do nothing."""
     progress = Progress(Index(next_index), Inflights(9, 0))
     progress.match, progress.state = Index(match), state
-    assert progress.step_back(Index(rejected), Index(hint)) is moved
+    assert progress.maybe_decrease(Index(rejected), Index(hint)) is moved
     assert progress.next == after
 
 

@@ -50,7 +50,7 @@ class Story:
             id=NodeId(node),
             election_ticks=10,
             heartbeat_ticks=1,
-            chance=lambda _: node % 10,
+            random_below=lambda _: node % 10,
             kept_bytes_max=0,
             **self.options,  # type: ignore[arg-type]  # numbers of limits only
         )

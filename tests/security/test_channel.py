@@ -58,7 +58,7 @@ def talk(dialler: Channel, listener: Channel) -> tuple[str, str]:
 
 def test_two_nodes_learn_each_others_names(certificates: Certificates) -> None:
     """Each end knows the other's name once the handshake is over, and bytes arrive as sent."""
-    dialler, listener = certificates.one.dial_node("n2"), certificates.two.answer()
+    dialler, listener = certificates.one.dial_node("n2"), certificates.two.accept()
     assert talk(dialler, listener) == ("", "")
     assert (dialler.peer, listener.peer) == ("n2", "n1")
     data = bytes(range(256)) * 1_000
@@ -76,7 +76,7 @@ def test_two_nodes_learn_each_others_names(certificates: Certificates) -> None:
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "::1", "seed.example", "10.0.0.2"])
 def test_a_host_is_reached_by_any_of_its_names(certificates: Certificates, host: str) -> None:
     """A joiner reaches a node by each host that its certificate names."""
-    assert talk(certificates.one.dial_host(host), certificates.two.answer()) == ("", "")
+    assert talk(certificates.one.dial_host(host), certificates.two.accept()) == ("", "")
 
 
 NO_CERTIFICATE = "it shows no certificate; start it with --tls"
@@ -106,7 +106,7 @@ def test_who_is_not_trusted(
     near: Tls = getattr(certificates, from_)
     far: Tls = getattr(certificates, listener)
     near_end = near.dial_node(node) if node else near.dial_host(host)
-    far_end = far.answer()
+    far_end = far.accept()
     failed, far_failed = talk(near_end, far_end)
     assert told in failed
     assert tells in far_failed
@@ -115,7 +115,7 @@ def test_who_is_not_trusted(
 
 def test_who_has_no_certificate_is_told_on_the_first_read(certificates: Certificates) -> None:
     """In TLS 1.3 a dialler without certificate believes it is through; its first read says no."""
-    bare, listener = certificates.bare(), certificates.two.answer()
+    bare, listener = certificates.bare(), certificates.two.accept()
     failed, far_failed = talk(bare, listener)
     assert bare.secured
     assert not listener.secured
@@ -125,7 +125,7 @@ def test_who_has_no_certificate_is_told_on_the_first_read(certificates: Certific
 
 def test_older_tls_is_refused(certificates: Certificates) -> None:
     """TLS 1.2 gets nowhere, and both ends say so."""
-    bare, listener = certificates.bare(newest=ssl.TLSVersion.TLSv1_2), certificates.two.answer()
+    bare, listener = certificates.bare(newest=ssl.TLSVersion.TLSv1_2), certificates.two.accept()
     assert talk(bare, listener) == ("it does not speak TLS 1.3", "it does not speak TLS 1.3")
 
 
@@ -134,7 +134,7 @@ def test_what_is_no_tls_is_known_by_its_first_byte(
     certificates: Certificates, first: bytes
 ) -> None:
     """A peer that begins with anything but a handshake is told apart at once, at both ends."""
-    for channel in (certificates.two.answer(), certificates.one.dial_node("n2")):
+    for channel in (certificates.two.accept(), certificates.one.dial_node("n2")):
         with pytest.raises(NotTls):
             channel.receive(first)
     refuse_tls(first)
@@ -144,7 +144,7 @@ def test_what_is_no_tls_is_known_by_its_first_byte(
 
 def test_damaged_records_end_the_connection(certificates: Certificates) -> None:
     """One flipped bit in a sealed record is an error with a sentence, and yields no bytes."""
-    dialler, listener = certificates.one.dial_node("n2"), certificates.two.answer()
+    dialler, listener = certificates.one.dial_node("n2"), certificates.two.accept()
     talk(dialler, listener)
     dialler.send(b"x" * 100)
     sealed = bytearray(dialler.outgoing())

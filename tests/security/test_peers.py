@@ -321,14 +321,14 @@ def test_both_ends_say_why_once_and_the_dialler_goes_on_trying(
     async def test(wire: Wire) -> None:
         one, two = await wire.node(1), await wire.add(Peer(2, bad))
         dials = 0
-        began = one.transport.began
+        began = one.transport.on_connected
 
         def count(connection: Connection) -> str | None:
             nonlocal dials
             dials += 1
             return began(connection)
 
-        one.transport.began = count  # type: ignore[method-assign]
+        one.transport.on_connected = count  # type: ignore[method-assign]
         introduce(two, one)
         await until(lambda: dials >= 4)
         assert dialler_says in two.reasons

@@ -118,8 +118,8 @@ class Checkers(Evidence):
         self._on_open(node, group, hard)
         ready, apply_conf_change, read_index = raw.ready, raw.apply_conf_change, raw.read_index
 
-        def watched_ready(*, news: bool = True) -> Ready:
-            taken = ready(news=news)
+        def watched_ready(*, announce_commit: bool = True) -> Ready:
+            taken = ready(announce_commit=announce_commit)
             self._on_ready(node, group, seen, chosen, taken)
             return taken
 

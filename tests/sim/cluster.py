@@ -17,7 +17,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import CorruptionError
-from raftoral.groups.clock import KEPT_S
+from raftoral.groups.clock import JUMP_HOLD_S
 from raftoral.groups.config import HostConfig
 from raftoral.ids import GroupId, Index, NodeId
 from raftoral.raft.messages import ConfState
@@ -336,7 +336,7 @@ class Cluster:
 
         The minute of a second sleep begins when that of the first is over.
         """
-        limit = self.events.now + 2 * KEPT_S + 1
+        limit = self.events.now + 2 * JUMP_HOLD_S + 1
         while self._holds():
             hosts = [node.host for node in self.nodes.values() if node.host is not None]
             led = [group for host in hosts for group in host.groups.values() if group.reigns]

@@ -103,7 +103,7 @@ def _lose_the_hard_state(_right: object) -> object:
 def _change_without_its_commit(right: Callable[[GroupStore, Any], None]) -> object:
     def append(self: GroupStore, entries: Any) -> None:
         right(self, entries)
-        self._commit_counts = False
+        self._must_store_commit = False
 
     return append
 
@@ -329,7 +329,7 @@ def _two_changes_at_once(right: Callable[[Core, ConfChange], Index]) -> object:
 # ------------------------------------------------------------------ reads and answers
 def _read_without_asking(_right: object) -> object:
     def serve_read(core: Core, request: ReadRequest) -> None:
-        replication._answer_read(core, core.log.committed, request)
+        replication._respond_to_read(core, core.log.committed, request)
 
     return serve_read
 
@@ -337,7 +337,7 @@ def _read_without_asking(_right: object) -> object:
 def _read_before_the_first_commit(_right: object) -> object:
     def serve_read(core: Core, request: ReadRequest) -> None:
         if core.membership.is_singleton(core.id):
-            replication._answer_read(core, core.log.committed, request)
+            replication._respond_to_read(core, core.log.committed, request)
         else:
             core.reads.add(request, core.log.committed)
 
@@ -358,7 +358,7 @@ def _read_before_it_is_applied(_right: object) -> object:
 def _answer_by_index_alone(right: Callable[..., None]) -> object:
     def apply(self: group_module.Group, committed: Any) -> None:  # passed on
         for term, index, _, _ in committed:
-            waited = self.waiters.take(index)
+            waited = self.waiters.pop(index)
             if waited is not None:
                 self.waiters.add(index, term, waited[1])
         right(self, committed)
@@ -414,17 +414,17 @@ MUTANTS: Final = (
     Mutant(
         "a snapshot takes the vote along",
         store_module.GroupStore,
-        "_begin",
+        "_reset_to",
         _snapshot_takes_the_vote,
     ),
     Mutant(
         "a snapshot without its configuration",
         store_module.GroupStore,
-        "_begin",
+        "_reset_to",
         _snapshot_without_configuration,
     ),
     Mutant("lose the vote with the data", NodeStore, "drop", _lose_the_vote_with_the_data),
-    Mutant("vote without a log", router, "_counts_on_a_log", _vote_without_a_log),
+    Mutant("vote without a log", router, "_requires_log", _vote_without_a_log),
     Mutant("elect without comparing logs", log.RaftLog, "is_up_to_date", _without_comparing_logs),
     Mutant("vote twice", elections, "on_vote_request", _vote_twice),
     Mutant("one majority of two elects", elections, "joint_vote_result", _one_majority_elects),
@@ -443,7 +443,9 @@ MUTANTS: Final = (
         "broadcast_heartbeat",
         _heartbeats_commit_too_much,
     ),
-    Mutant("truncate a matching suffix", log.RaftLog, "_new_part", _truncate_a_matching_suffix),
+    Mutant(
+        "truncate a matching suffix", log.RaftLog, "_skip_matching", _truncate_a_matching_suffix
+    ),
     Mutant("append without comparing terms", log.RaftLog, "matches", _append_without_comparing),
     Mutant("acknowledge what was refused", following, "on_append", _acknowledge_what_was_refused),
     Mutant(
@@ -462,6 +464,6 @@ MUTANTS: Final = (
     ),
     Mutant("read before it is applied", reads_module.Reads, "applied", _read_before_it_is_applied),
     Mutant("answer by index alone", group_module.Group, "apply", _answer_by_index_alone),
-    Mutant("believe the own clock", PeerClocks, "look", _believe_the_own_clock),
-    Mutant("look at no clock after the start", PeerClocks, "look", _look_at_no_clock),
+    Mutant("believe the own clock", PeerClocks, "update_median", _believe_the_own_clock),
+    Mutant("look at no clock after the start", PeerClocks, "update_median", _look_at_no_clock),
 )

@@ -363,7 +363,7 @@ class SimTransport:
     async def call(self, target: NodeId | str, method: str, body: Value, timeout: float) -> Value:
         """Ask a node by its id; see `base.Transport`."""
         if target == self.local.node:
-            return await self.rpc.call_here(self.local.node, method, body, timeout)
+            return await self.rpc.call_local(self.local.node, method, body, timeout)
         link = self.links.get(NodeId(int(target)))
         if link is None:
             raise Unavailable(f"node {target} is not connected; try again")

@@ -88,7 +88,7 @@ def test_a_checker_reads_an_entry_as_it_was_before_its_bit_flipped():
     term = group.store.term(index)
     stored, log = group.store.log, group.raw._core.log
     stored._recent, stored._recent_first = [], stored.last + 1
-    log._kept, log._kept_first = [], log.last + 1
+    log._entries, log._entries_first = [], log.last + 1
     node.disk.flip(key, 40)
     assert has(group, index, term)
     assert not has(group, index, term + 1)

@@ -22,7 +22,7 @@ import pytest
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, UsageError
 from raftoral.ids import GroupId, Index, NodeId, Term
 from raftoral.raft.messages import Entry, EntryKind, HardState
-from raftoral.runtime.cluster.joining import _keep
+from raftoral.runtime.cluster.joining import _write_file
 from raftoral.storage import wal
 from raftoral.storage.base import Identity
 from raftoral.storage.folder import Folder
@@ -227,10 +227,10 @@ def test_a_sound_log_is_not_cut(tmp_path: Path) -> None:
         store.flush(sync=False)
         if index % 20 == 0:
             log = newest_wal(tmp_path / "data").read_bytes()
-            end = wal.end_of(log)
+            end = wal.recoverable_length(log)
             written = len(log.rstrip(b"\0"))
             assert written <= end <= written + 8  # a record's own zeros, or the rest of a block
-            assert wal.end_of(log + bytes(100_000)) in range(end, end + 7)
+            assert wal.recoverable_length(log + bytes(100_000)) in range(end, end + 7)
     store.close()
 
 
@@ -243,7 +243,7 @@ def test_a_log_gets_room_and_keeps_what_it_holds(tmp_path: Path) -> None:
         group.append([Entry(Term(1), Index(index), EntryKind.NORMAL, bytes(100_000))])
         store.flush(sync=True)
         log = newest_wal(tmp_path / "data")
-        assert log.stat().st_size == wal.ROOM_BYTES
+        assert log.stat().st_size == wal.PREALLOCATED_BYTES
         logs.add(log)
     assert len(logs) > 1
     image = killed(tmp_path / "data", tmp_path / "image")
@@ -448,7 +448,7 @@ def test_no_other_user_reads_an_existing_folder(tmp_path: Path) -> None:
         store.set_identity(Identity("c", NodeId(1), "n1"))
         advance(store, 1, sync=True)
         store.close()
-        _keep(str(tmp_path), "promise", "127.0.0.1:1")
+        _write_file(str(tmp_path), "promise", "127.0.0.1:1")
     finally:
         os.umask(before)
     assert len(list(tmp_path.iterdir())) >= 4
@@ -465,12 +465,12 @@ def test_too_many_open_files_do_not_stop_the_making_of_room(tmp_path: Path) -> N
     os.close(lowest)
     resource.setrlimit(resource.RLIMIT_NOFILE, (lowest, limits[1]))
     try:
-        room.wrote(wal.LOOK_EVERY_BYTES)
+        room.wrote(wal.CHECK_INTERVAL_BYTES)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert (tmp_path / "000001.log").stat().st_size == 0
-    room.wrote(wal.LOOK_EVERY_BYTES)
-    assert (tmp_path / "000001.log").stat().st_size == wal.ROOM_BYTES
+    room.wrote(wal.CHECK_INTERVAL_BYTES)
+    assert (tmp_path / "000001.log").stat().st_size == wal.PREALLOCATED_BYTES
 
 
 def test_a_folder_that_cannot_be_used_is_a_usage_error(tmp_path: Path) -> None:

@@ -165,7 +165,7 @@ class MemoryTransport:
         """Ask a node by id or by address; see `base.Transport`."""
         link: MemoryLink | None
         if target == self._local.node:
-            return await self.rpc.call_here(self._local.node, method, body, timeout)
+            return await self.rpc.call_local(self._local.node, method, body, timeout)
         if isinstance(target, str):
             far = self.network.at(target)
             link = _pair(self, far, NOBODY)[0] if far is not None else None

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftoral.errors import UsageError
-from raftoral.transport.addresses import all_at, is_loopback, split_address
+from raftoral.transport.addresses import is_loopback, resolve_all, split_address
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def looked_up(monkeypatch: pytest.MonkeyPatch, address: str, *places: tuple[int,
         return [(family, 1, 6, "", (ip, port)) for family, ip in places]
 
     monkeypatch.setattr(asyncio.BaseEventLoop, "getaddrinfo", getaddrinfo)
-    return asyncio.run(all_at(address))
+    return asyncio.run(resolve_all(address))
 
 
 def test_a_name_for_several_machines_is_each_of_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 NOBODY = 65_534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can dial as another user")
-needs_linux = pytest.mark.skipif(not users.is_known(), reason="this system names no user")
+needs_linux = pytest.mark.skipif(not users.is_supported(), reason="this system names no user")
 
 
 @asynccontextmanager

@@ -45,7 +45,7 @@ T = TypeVar("T")
 HOLD_S: Final = 1.0
 """The longest that a group suspends proposals. If all groups respond, it takes a few milliseconds."""
 
-AGAIN_S: Final = 0.2
+RETRY_DELAY_S: Final = 0.2
 """Delay before retrying, for example because a group had no leader or committed another entry."""
 
 UNREAD_S: Final = 60.0
@@ -58,7 +58,7 @@ log = logging.getLogger("raftoral.backup")
 
 
 @dataclass(slots=True)
-class _State:
+class _Export:
     """The exported state of one group, which is being read from this node."""
 
     export: SnapshotExport
@@ -94,7 +94,7 @@ class Backups:
         self._routing = routing
         self._host = host
         self._unique = unique
-        self._states: dict[str, _State] = {}
+        self._states: dict[str, _Export] = {}
         routing.serve("backup.hold", self._hold)
         routing.serve("backup.take", self._take)
         routing.serve("backup.read", self._read)
@@ -117,7 +117,7 @@ class Backups:
         now, size = asyncio.get_running_loop().time, 0
         head = Head(formed[0], self._host.stamp_now(MANAGEMENT), routing.node)
         backup = _Backup(cuts, now())
-        renewing = asyncio.create_task(self._keep(backup))
+        renewing = asyncio.create_task(self._keep_renewing(backup))
         try:
             async with aclosing(self._parts(head, backup.cuts)) as parts:
                 async for part in parts:
@@ -157,7 +157,7 @@ class Backups:
     async def _fetch(self, cut: _Cut, number: int) -> bytes:
         """Fetch one chunk of a state, retrying for up to `RETRY_S` if its node is unavailable."""
         now, call = asyncio.get_running_loop().time, self._routing.call
-        until = now() + RETRY_S
+        deadline = now() + RETRY_S
         while True:
             try:
                 chunk = await call(cut.node, "backup.chunk", [cut.name, number])
@@ -167,11 +167,11 @@ class Backups:
                 # Releases up to 0.3 have only this call, which is not safe to retry.
                 chunk = await call(cut.node, "backup.read", [cut.name])
             except Unavailable as error:
-                if now() > until:
+                if now() > deadline:
                     raise Unavailable(
                         f"node {cut.node} does not send group {cut.place.group} ({error}); start the backup again"
                     ) from None
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
                 continue
             if chunk is None:
                 raise Unavailable(
@@ -180,12 +180,12 @@ class Backups:
                 )
             return cast("bytes", chunk)
 
-    async def _keep(self, backup: _Backup) -> None:
+    async def _keep_renewing(self, backup: _Backup) -> None:
         """Renew the states of a backup while it is being read, and drop them if reading stalls."""
         now = asyncio.get_running_loop().time
         while now() - backup.read_at < UNREAD_S:
             await asyncio.sleep(UNREAD_S / 6)
-            await _each(
+            await _gather(
                 self._routing.call(
                     node, "backup.renew", [cut.name for cut in backup.cuts if cut.node == node]
                 )
@@ -200,69 +200,69 @@ class Backups:
     async def _cut_all(self, groups: list[GroupId]) -> list[_Cut]:
         """Export the states of all groups at a consistent cut."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + self._routing.timeout_s
+        deadline = loop.time() + self._routing.timeout_s
         while True:
             cuts: list[_Cut] = []
-            held, problem = await _each(map(self._hold_at_leader, groups))
-            if problem is None:
-                cuts, problem = await _each(self._take_at(*each) for each in held)
+            held, first_error = await _gather(map(self._hold_at_leader, groups))
+            if first_error is None:
+                cuts, first_error = await _gather(self._export_at(*each) for each in held)
             # A leader that misses this call resumes automatically after a second.
             call = self._routing.call
-            await _each(call(node, "backup.hold", [place.group, 0]) for node, place in held)
-            if problem is None:
+            await _gather(call(node, "backup.hold", [place.group, 0]) for node, place in held)
+            if first_error is None:
                 return cuts
             await self._drop_all(cuts)
-            if loop.time() + AGAIN_S > until:
-                raise Unavailable(f"the groups cannot be backed up now: {problem}")
-            await asyncio.sleep(AGAIN_S)
+            if loop.time() + RETRY_DELAY_S > deadline:
+                raise Unavailable(f"the groups cannot be backed up now: {first_error}")
+            await asyncio.sleep(RETRY_DELAY_S)
 
     async def _hold_at_leader(self, group: GroupId) -> tuple[NodeId, Place]:
         """Suspend proposals at a group's leader. Return the leader and its last entry."""
         routing = self._routing
-        asked = [routing.node] if routing.is_here(group) else routing.reachable_members(group)
-        while asked:
-            node = asked.pop()
+        candidates = [routing.node] if routing.is_here(group) else routing.reachable_members(group)
+        while candidates:
+            node = candidates.pop()
             try:
                 last = await routing.call(node, "backup.hold", [group, 1])
             except NotLeader as error:
                 if error.leader is None:
                     raise
-                asked = [error.leader]
+                candidates = [error.leader]
                 continue
             index, term = cast("tuple[int, int]", last)
             return node, Place(group, Index(index), Term(term))
         raise Unavailable(f"no member of group {group} can be reached")
 
-    async def _take_at(self, node: NodeId, place: Place) -> _Cut:
+    async def _export_at(self, node: NodeId, place: Place) -> _Cut:
         name = await self._routing.call(node, "backup.take", [place.group, place.index, place.term])
         return _Cut(place, node, cast("str", name))
 
     async def _drop_all(self, cuts: list[_Cut]) -> None:
-        await _each(self._routing.call(cut.node, "backup.drop", [cut.name]) for cut in cuts)
+        await _gather(self._routing.call(cut.node, "backup.drop", [cut.name]) for cut in cuts)
 
     # -------------------------------------------------------------- serving calls
-    async def _hold(self, group: int, wanted: int) -> Value:
+    async def _hold(self, group: int, suspend: int) -> Value:
         """Suspend or resume a group's proposals, and return its last index and current term."""
         member = self._host.groups.get(GroupId(group))
         if member is None:
             raise Unavailable(f"group {group} is not on this node any more")
-        last = member.hold(HOLD_S if wanted else 0.0)
+        last = member.hold(HOLD_S if suspend else 0.0)
         self._host.schedule()
         return [*last]
 
     async def _take(self, group: int, index: int, term: int) -> Value:
         """Export a group's state at exactly the given entry, and return a name for the export."""
         gid, now = GroupId(group), asyncio.get_running_loop().time
-        until = now() + HOLD_S
+        deadline = now() + HOLD_S
         await self._host.read_barrier(gid, HOLD_S)
-        while self._host.groups[gid].store.applied < index and now() < until:
+        while self._host.groups[gid].store.applied < index and now() < deadline:
             await self._host.read_barrier(gid, HOLD_S)
         export = self._host.groups[gid].store.export()
         if (export.meta.index, export.meta.term) != (index, term):
             export.close()
             raise Unavailable(f"group {group} went on")
         name = self._unique()
-        self._states[name] = _State(export, iter(export), now())
+        self._states[name] = _Export(export, iter(export), now())
         return name
 
     async def _read(self, name: str) -> Value:
@@ -296,12 +296,12 @@ class Backups:
         """Return the digest of a state and drop it. Uses at most a tenth of the event loop's time."""
         now = asyncio.get_running_loop().time
         while True:
-            began = now()
+            started_at = now()
             if not await self._read(name):
                 digest = self._states[name].export.digest
                 await self._drop(name)
                 return digest
-            await asyncio.sleep(9 * (now() - began))
+            await asyncio.sleep(9 * (now() - started_at))
 
     async def _drop(self, name: str) -> Value:
         state = self._states.pop(name, None)
@@ -311,20 +311,22 @@ class Backups:
 
     def tick(self) -> None:
         """Close the exports that have been neither read nor renewed for `UNREAD_S`."""
-        late = asyncio.get_running_loop().time() - UNREAD_S
-        for name in [name for name, state in self._states.items() if state.read_at < late]:
+        expired_before = asyncio.get_running_loop().time() - UNREAD_S
+        for name in [
+            name for name, state in self._states.items() if state.read_at < expired_before
+        ]:
             self._states.pop(name).export.close()
 
 
-async def _each(work: Iterable[Coroutine[None, None, T]]) -> tuple[list[T], RaftoralError | None]:
+async def _gather(work: Iterable[Coroutine[None, None, T]]) -> tuple[list[T], RaftoralError | None]:
     """Run all of ``work`` concurrently. Return the successful results and the first `RaftoralError`."""
     done: list[T] = []
-    problem: RaftoralError | None = None
+    first_error: RaftoralError | None = None
     for each in await asyncio.gather(*work, return_exceptions=True):
         if isinstance(each, RaftoralError):
-            problem = problem or each
+            first_error = first_error or each
         elif isinstance(each, BaseException):
             raise each
         else:
             done.append(each)
-    return done, problem
+    return done, first_error

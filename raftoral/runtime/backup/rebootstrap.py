@@ -78,40 +78,40 @@ def _fill(
     store = RocksNodeStore(draft)
     try:
         for place, chunks in groups:
-            _take(store, place, chunks)
+            _import_group(store, place, chunks)
         if MANAGEMENT not in store.groups():
             raise UsageError("group 0 is missing, which knows the workflows and the groups")
-        _mark(store, complete)
+        _mark_restored(store, complete)
         cluster = os.urandom(8).hex()
-        zero = store.group(MANAGEMENT)
-        node = refound(zero.machine, zero.applied, cluster, name)
-        zero.stage()
+        group_zero = store.group(MANAGEMENT)
+        node = refound(group_zero.machine, group_zero.applied, cluster, name)
+        group_zero.stage()
         for group in store.groups():
             store.group(group).set_conf(ConfState(voters=(node,)))
-        called = name or f"node-{node}"
-        identity = Identity(cluster, node, called)
+        node_name = name or f"node-{node}"
+        identity = Identity(cluster, node, node_name)
         store.set_identity(identity)
     finally:
         store.close()
     return identity
 
 
-def _mark(store: NodeStore, complete: Collection[GroupId]) -> None:
+def _mark_restored(store: NodeStore, complete: Collection[GroupId]) -> None:
     """Mark the runs that the lost cluster may have continued or started."""
     groups = [group for group in store.groups() if group != MANAGEMENT]
     if all(group in complete for group in groups):
         return
     now = Millis(time.time_ns() // 1_000_000)
     for group in groups:
-        kept = store.group(group)
-        live = () if group in complete else restored_runs.mark_runs(kept.machine)
+        group_store = store.group(group)
+        live = () if group in complete else restored_runs.mark_runs(group_store.machine)
         # A complete group may have sent a start to an incomplete one, and will now resend it.
-        for _ in chain(live, restored_runs.mark_starts(kept.machine, now)):
-            kept.stage()
+        for _ in chain(live, restored_runs.mark_starts(group_store.machine, now)):
+            group_store.stage()
             store.flush(sync=False)
 
 
-def _take(store: NodeStore, place: Place, chunks: Iterable[bytes]) -> None:
+def _import_group(store: NodeStore, place: Place, chunks: Iterable[bytes]) -> None:
     """Import the state of one group as a snapshot."""
     meta = SnapshotMeta(place.index, place.term, ConfState())
     importer = store.group(place.group).importer(meta)

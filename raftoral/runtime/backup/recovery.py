@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from raftoral.storage.base import Identity, NodeStore
     from raftoral.storage.group import GroupStore
 
-BYTES_AT_ONCE: Final = 1024 * 1024
+READ_BYTES_MAX: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +97,9 @@ class Recovery:
         identity = store.identity()
         if identity is None or store.is_retired:
             raise UsageError(f"the node of {folder} is in no cluster")
-        for other, known in self._stores.items():
-            there = known.identity()
-            if there is not None and there.cluster != identity.cluster:
+        for other, other_store in self._stores.items():
+            other_identity = other_store.identity()
+            if other_identity is not None and other_identity.cluster != identity.cluster:
                 raise UsageError(f"{folder} and {other} are of different clusters")
         self._stores[folder] = store
 
@@ -112,11 +112,14 @@ class Recovery:
                     copies.setdefault(group, []).append((store.term(last), last, folder))
         if MANAGEMENT not in copies:
             raise UsageError("none of these folders has group 0, which knows the workflows")
-        zero = self._take(MANAGEMENT, copies[MANAGEMENT])
+        group_zero = self._load_best_copy(MANAGEMENT, copies[MANAGEMENT])
         groups = sorted(management.groups(self._states[MANAGEMENT]))
-        return [zero, *(self._take(group, copies.get(group, [])) for group in groups)]
+        return [
+            group_zero,
+            *(self._load_best_copy(group, copies.get(group, [])) for group in groups),
+        ]
 
-    def _take(self, group: GroupId, copies: list[tuple[Term, Index, Path]]) -> Found:
+    def _load_best_copy(self, group: GroupId, copies: list[tuple[Term, Index, Path]]) -> Found:
         """Choose the best copy of a group and apply its whole log, in memory only."""
         if not copies:
             self._states[group] = Overlay(MemoryKeyValue())
@@ -142,9 +145,9 @@ class Recovery:
 
 def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
     """Apply the log's unapplied entries to ``state``."""
-    behind, at = Index(store.last_index() + 1), Index(store.applied + 1)
-    while at < behind:
-        for _, index, kind, data in store.entries(at, behind, BYTES_AT_ONCE):
+    end, at = Index(store.last_index() + 1), Index(store.applied + 1)
+    while at < end:
+        for _, index, kind, data in store.entries(at, end, READ_BYTES_MAX):
             if kind is EntryKind.NORMAL and data:
                 machine.apply(index, *stamped(data), state)
             at = Index(index + 1)

@@ -65,17 +65,17 @@ class Access:
         async def confirms(node: NodeId) -> object:
             with suppress(RaftoralError, TimeoutError):
                 async with asyncio.timeout(CONFIRM_WITHIN_S):
-                    is_here = node == self._routing.node
+                    is_local = node == self._routing.node
                     return await (
                         self._confirm()
-                        if is_here
+                        if is_local
                         else self._routing.call(node, "access.confirm", [])
                     )
             return False
 
         nodes = [each.id for each in management.nodes(self._routing.topology)]
-        answers = await asyncio.gather(*map(confirms, nodes))
-        return [node for node, has in zip(nodes, answers, strict=True) if not has]
+        results = await asyncio.gather(*map(confirms, nodes))
+        return [node for node, confirmed in zip(nodes, results, strict=True) if not confirmed]
 
     async def check(self, digest: str) -> TokenView:
         """Return the valid token with this digest.
@@ -97,12 +97,12 @@ class Access:
                 f"token {view.id} is {view.state}; `raftoral tokens create` makes a new one"
             )
         now = self._loop.time()
-        left = min(
+        valid_for = min(
             VALID_FOR_S,
             (found.expires_at - self._now()) / 1_000,
             self._confirmed_at + CUT_OFF_S - now,
         )
-        self._checked[digest] = view, self._routing.applied(MANAGEMENT), now + left
+        self._checked[digest] = view, self._routing.applied(MANAGEMENT), now + valid_for
         return view
 
     def just_checked(self, digest: str) -> TokenView | None:
@@ -139,13 +139,13 @@ class Access:
 
     async def _confirm(self) -> bool:
         """Catch up with group 0 through a read barrier, and return whether that succeeded in time."""
-        began = self._loop.time()
+        started_at = self._loop.time()
         try:
             async with asyncio.timeout(CONFIRM_WITHIN_S):
                 await self._routing.barrier(MANAGEMENT)
         except (RaftoralError, TimeoutError):
             return False
-        self._confirmed_at = max(self._confirmed_at, began)
+        self._confirmed_at = max(self._confirmed_at, started_at)
         return True
 
     def tick(self) -> None:

@@ -51,14 +51,14 @@ def promise(me: Newcomer, seeds: Sequence[Newcomer | None]) -> Newcomer:
     return me._replace(promised=chosen)
 
 
-def may_found(
+def may_bootstrap(
     me: Newcomer, seeds: Sequence[Newcomer | None], others: Iterable[Newcomer], expect: int
 ) -> bool:
     """Return whether enough nodes, including this one, are waiting for it to bootstrap.
 
     ``others`` are the nodes that contacted this one recently.
     """
-    heard = (me, *others, *(each for each in seeds if each is not None))
-    waiting = {each.address for each in heard if each.promised == me.address}
-    seats = sum(each is not None and each.address in waiting for each in seeds)
-    return me.address in waiting and len(waiting) >= expect and 2 * seats > len(seeds)
+    announcements = (me, *others, *(each for each in seeds if each is not None))
+    waiting = {each.address for each in announcements if each.promised == me.address}
+    waiting_seeds = sum(each is not None and each.address in waiting for each in seeds)
+    return me.address in waiting and len(waiting) >= expect and 2 * waiting_seeds > len(seeds)

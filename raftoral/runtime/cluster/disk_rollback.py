@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-TELL_EVERY_TICKS: Final = 8
+REPORT_EVERY_TICKS: Final = 8
 """Two seconds."""
 
 
@@ -35,58 +35,60 @@ class RollbackDetector:
         self._routing = routing
         self._host = host
         self._ticks = 0
-        self._began: dict[GroupId, Index] = {}
+        self._last_at_start: dict[GroupId, Index] = {}
         """The last index of each log when this node started."""
-        self._told: dict[GroupId, Index] = {}
-        self._asked: dict[NodeId, asyncio.Task[None]] = {}
-        self._telling: set[asyncio.Task[None]] = set()
+        self._reported: dict[GroupId, Index] = {}
+        self._queries: dict[NodeId, asyncio.Task[None]] = {}
+        self._reports: set[asyncio.Task[None]] = set()
         self._proof: CorruptionError | None = None
-        routing.serve_peer("log.remember", self._remember)
-        routing.serve_peer("log.remembered", self._remembered)
+        routing.serve_peer("log.remember", self._serve_remember)
+        routing.serve_peer("log.remembered", self._serve_remembered)
 
     def tick(self) -> None:
         """Query new peers and report to the others. Raises `CorruptionError` once a peer has proved a rollback."""
         if self._proof is not None:
             raise self._proof
         if not self._ticks:
-            self._began = {g: each.store.last_index() for g, each in self._host.groups.items()}
+            self._last_at_start = {
+                g: each.store.last_index() for g, each in self._host.groups.items()
+            }
         start = asyncio.get_running_loop().create_task
         nodes = [each.id for each in management.nodes(self._routing.topology)]
         peers = [each for each in nodes if self._routing.is_connected(each)]
         for node in peers:
-            if node not in self._asked:
-                self._asked[node] = start(self._ask(node))
+            if node not in self._queries:
+                self._queries[node] = start(self._query(node))
         self._ticks += 1
-        if self._ticks % TELL_EVERY_TICKS == 0 and (news := self._news()):
+        if self._ticks % REPORT_EVERY_TICKS == 0 and (positions := self._new_positions()):
             # Skip peers that have not responded to our query yet: they would return this new index, and we would
             # mistake it for one from before the restart.
-            for node in [each for each in peers if self._asked[each].done()]:
-                task = start(self._tell(node, news))
-                self._telling.add(task)
-                task.add_done_callback(self._telling.discard)
+            for node in [each for each in peers if self._queries[each].done()]:
+                task = start(self._report(node, positions))
+                self._reports.add(task)
+                task.add_done_callback(self._reports.discard)
 
     def close(self) -> None:
         """Cancel the calls in flight."""
-        for task in (*self._asked.values(), *self._telling):
+        for task in (*self._queries.values(), *self._reports):
             task.cancel()
 
     # -------------------------------------------------------------- reporting
-    def _news(self) -> list[Value]:
+    def _new_positions(self) -> list[Value]:
         """Return [group, index, term] of the last applied entry, for each group where it has changed."""
-        news: list[Value] = []
+        positions: list[Value] = []
         for group, member in self._host.groups.items():
             index = member.store.applied
-            if index != self._told.get(group):
-                self._told[group] = index
-                news.append([group, index, member.store.term(index)])
-        return news
+            if index != self._reported.get(group):
+                self._reported[group] = index
+                positions.append([group, index, member.store.term(index)])
+        return positions
 
-    async def _tell(self, node: NodeId, news: list[Value]) -> None:
+    async def _report(self, node: NodeId, positions: list[Value]) -> None:
         with suppress(RaftoralError):
-            await self._routing.call(node, "log.remember", [news])
+            await self._routing.call(node, "log.remember", [positions])
 
-    async def _remember(self, node: NodeId, news: list[tuple[int, int, int]]) -> Value:
-        for group, index, term in news:
+    async def _serve_remember(self, node: NodeId, positions: list[tuple[int, int, int]]) -> Value:
+        for group, index, term in positions:
             member = self._host.groups.get(GroupId(group))
             if member is None:
                 continue
@@ -97,18 +99,18 @@ class RollbackDetector:
         return None
 
     # -------------------------------------------------------------- querying
-    async def _ask(self, node: NodeId) -> None:
+    async def _query(self, node: NodeId) -> None:
         try:
-            answer = await self._routing.call(node, "log.remembered", [])
+            response = await self._routing.call(node, "log.remembered", [])
         except UsageError:
             return  # The peer runs an older release, which keeps no such records.
         except RaftoralError:
-            del self._asked[node]
+            del self._queries[node]
             return
-        for group, index, term in cast("list[tuple[int, int, int]]", answer):
+        for group, index, term in cast("list[tuple[int, int, int]]", response):
             self._compare(node, GroupId(group), Index(index), Term(term))
 
-    async def _remembered(self, node: NodeId) -> Value:
+    async def _serve_remembered(self, node: NodeId) -> Value:
         """Return [group, index, term] of the last entry that ``node`` is known to have, for each group."""
         return [
             [group, *member.store.acknowledged[node]]
@@ -118,19 +120,19 @@ class RollbackDetector:
 
     def _compare(self, peer: NodeId, group: GroupId, index: Index, term: Term) -> None:
         member = self._host.groups.get(group)
-        began = self._began.get(group)
-        if member is None or not began:
+        last_at_start = self._last_at_start.get(group)
+        if member is None or not last_at_start:
             return  # This node has left the group, or is new to it.
         store = member.store
-        if index > began:
-            there = f"its log ended at {began}"
+        if index > last_at_start:
+            mismatch = f"its log ended at {last_at_start}"
         elif index >= store.first_index() - 1 and store.term(index) != term:
-            there = "its log has another one there"
+            mismatch = "its log has another one there"
         else:
             return
         self._proof = CorruptionError(
             f"the data folder of this node is an older copy: node {peer} knows that this node had stored "
-            f"entry {index} of group {group}, but {there}. The node stops, since it could let the cluster "
+            f"entry {index} of group {group}, but {mismatch}. The node stops, since it could let the cluster "
             f"forget what was promised. Remove it with `raftoral nodes remove {self._routing.node}`, and "
             "start it with --join and an empty --data folder"
         )

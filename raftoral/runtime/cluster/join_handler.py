@@ -41,18 +41,25 @@ class JoinHandler:
         self._host = host
 
     async def _serve_join(self, _sender: NodeId, body: Value) -> Value:
-        host = await self._formed()
+        host = await self._require_cluster()
         match body:
             case [str(nonce), str(name), str(address), str(http)]:
-                reads, in_memory = OLDEST, False
-            case [str(nonce), str(name), str(address), str(http), int(reads), bool(in_memory)]:
+                newest_format, in_memory = OLDEST, False
+            case [
+                str(nonce),
+                str(name),
+                str(address),
+                str(http),
+                int(newest_format),
+                bool(in_memory),
+            ]:
                 pass
             case _:
                 raise UsageError("a joining node tells its nonce, name, address and HTTP address")
-        now = management.cluster_format(host.groups[MANAGEMENT].state)
-        if reads < now:
+        cluster_format = management.cluster_format(host.groups[MANAGEMENT].state)
+        if newest_format < cluster_format:
             raise UsageError(
-                f"the cluster uses what release {RELEASES[now]} brought, and this node runs an older one; "
+                f"the cluster uses what release {RELEASES[cluster_format]} brought, and this node runs an older one; "
                 "install the release of the other nodes"
             )
         certified = CERTIFIED.get()
@@ -103,7 +110,7 @@ class JoinHandler:
             raise _starting()
         return cluster
 
-    async def _formed(self) -> Host:
+    async def _require_cluster(self) -> Host:
         """Return the host. Raises `Unavailable` until this node is in a cluster with at least one member."""
         host = self._host
         if host is not None:

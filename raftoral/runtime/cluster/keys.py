@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.encryption")
 
-LOOK_EVERY_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 
 
 class Keys:
@@ -81,28 +81,28 @@ class Keys:
     async def keep_reporting(self) -> None:
         """Report each change of the key file, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             await self.report()
 
     async def report(self) -> None:
         """Report this node's keys if group 0's record is out of date. `keep_reporting` retries after a failure."""
-        if news := self._news():
+        if command := self._pending_report():
             try:
-                await self._routing.propose(MANAGEMENT, news.encode())
+                await self._routing.propose(MANAGEMENT, command.encode())
             except RaftoralError as error:
                 log.debug("the keys of this node are not reported yet: %s", error)
 
-    def _news(self) -> ReportKeys | None:
+    def _pending_report(self) -> ReportKeys | None:
         topology, node = self._routing.topology, self._routing.node
         if not management.codec_mark(topology):
             return None
         if not supports(management.cluster_format(topology), ReportKeys.tag):
             return None
         self._read()
-        own = self._own()
+        own = self._own_report()
         return ReportKeys(node, *own) if own != self._reported or self._is_due else None
 
-    def _own(self) -> encryption_keys.Report:
+    def _own_report(self) -> encryption_keys.Report:
         try:
             self._routing.encryption.sealer()
         except CodecFailed:

@@ -35,14 +35,14 @@ class Liveness:
         peers.
         """
         now = asyncio.get_running_loop().time()
-        passed = 0.0 if self._observed_at is None else now - self._observed_at
+        elapsed = 0.0 if self._observed_at is None else now - self._observed_at
         self._observed_at = now
         peers = {*members, *self._silent_s} - {self._node}
         if not any(map(self.responds, peers)) and [*voters] != [self._node]:
-            passed = 0.0
+            elapsed = 0.0
         for node in peers:
-            longer = self._silent_s.get(node, 0.0) + min(passed, self._election_s)
-            self._silent_s[node] = min(longer, self._host.heard(node))
+            silent_s = self._silent_s.get(node, 0.0) + min(elapsed, self._election_s)
+            self._silent_s[node] = min(silent_s, self._host.heard(node))
 
     def responds(self, node: NodeId) -> bool:
         """Return whether a node was heard from within the last election timeout."""

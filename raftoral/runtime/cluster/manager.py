@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.manager")
 
-LOOK_EVERY_TICKS: Final = 10
+RECONCILE_EVERY_TICKS: Final = 10
 """One second: the interval between reconciliations if nothing has changed, for steps that depend on time."""
 
 RETAIN_LIMIT: Final = 100
@@ -94,20 +94,20 @@ class Manager:
         self._config = config
         self._host = host
         self._wiring = wiring
-        self._steps = BackgroundTasks(host)
-        self._members = Members(node, config, host, self._steps)
+        self._tasks = BackgroundTasks(host)
+        self._members = Members(node, config, host, self._tasks)
         self._liveness = Liveness(node, config, host)
         self._leaving_since: dict[NodeId, float] = {}
         self._overdue: set[NodeId] = set()
         """The leaving nodes whose grace period has expired."""
         self._to_republish: set[GroupId] = set()
-        self._may_plan = False
+        self._supports_planned = False
         """Whether the cluster's format lets a takeover say that it is planned, and name the incarnation."""
         self._closed_since: dict[GroupId, float] = {}
         self.stops = False
         """Whether this node is stopping, so that its groups must not assign it runs."""
         self._ticks = 0
-        self._signs: object = None
+        self._observed: object = None
         """The observed state at the last reconciliation. None while any membership change is pending."""
         self._quiet_at: object = None
         """Activity counters at the last reconciliation of a single-node cluster, where only retention needs time."""
@@ -115,30 +115,30 @@ class Manager:
     def tick(self) -> None:
         """Reconcile if anything has changed, or if a periodic check is due."""
         self._ticks += 1
-        zero = self._host.groups[MANAGEMENT].raw.conf
-        self._liveness.observe(zero.members(), zero.voters)
-        changes = (self._host.rounds, self.incarnation, self.stops, self._steps.ended)
-        is_quiet = changes == self._quiet_at and self._signs is not None
+        management_conf = self._host.groups[MANAGEMENT].raw.conf
+        self._liveness.observe(management_conf.members(), management_conf.voters)
+        changes = (self._host.rounds, self.incarnation, self.stops, self._tasks.ended)
+        is_quiet = changes == self._quiet_at and self._observed is not None
         if is_quiet and self._ticks % FORGET_EVERY_TICKS:
             return
-        signs = self._see()
-        if signs != self._signs or self._ticks % LOOK_EVERY_TICKS == 0:
-            self._look()
-            self._signs = signs if self._members.at_rest else None
-            self._quiet_at = changes if zero.members() == {self._node} else None
+        observed = self._observe()
+        if observed != self._observed or self._ticks % RECONCILE_EVERY_TICKS == 0:
+            self._reconcile()
+            self._observed = observed if self._members.at_rest else None
+            self._quiet_at = changes if management_conf.members() == {self._node} else None
 
     def republish(self) -> None:
         """Make the groups offer this node their parked runs again, and forget which code it lacked."""
         self._to_republish = {*self._host.groups}
-        self._signs = None
+        self._observed = None
 
-    def _see(self) -> object:
+    def _observe(self) -> object:
         """Return the state that the next steps depend on, apart from time and pending membership changes."""
         groups = self._host.groups
         return (
             self.incarnation,
             self.stops,
-            self._steps.ended,
+            self._tasks.ended,
             groups[MANAGEMENT].store.applied,
             [(group, each.raw.leader, each.raw.conf) for group, each in groups.items()],
             [
@@ -147,7 +147,7 @@ class Manager:
             ],
         )
 
-    def _look(self) -> None:
+    def _reconcile(self) -> None:
         topology = self._host.groups[MANAGEMENT].state
         present = list(management.nodes(topology))
         if not present:
@@ -155,48 +155,48 @@ class Manager:
         # A forgotten node stays a peer while it is in group 0, so that it can learn of its removal.
         members = self._host.groups[MANAGEMENT].raw.conf.members()
         leavers = [each for each in management.gone(topology).values() if each.id in members]
-        known = {each.id: each.address for each in (*present, *leavers)}
-        self._wiring.set_peers({node: at for node, at in known.items() if node != self._node})
-        self._tell_zone(present)
+        addresses = {each.id: each.address for each in (*present, *leavers)}
+        self._wiring.set_peers({node: at for node, at in addresses.items() if node != self._node})
+        self._report_zone(present)
         desired = management.groups(topology)
         learning = management.learners(topology)
         leaving = management.leaving(topology)
-        self._count_grace(topology, leaving)
-        self._may_plan = supports(management.cluster_format(topology), "takeover.planned")
+        self._update_grace_periods(topology, leaving)
+        self._supports_planned = supports(management.cluster_format(topology), "takeover.planned")
         for group in desired:
-            is_meant = self._node in (*desired[group], *learning.get(group, ()))
+            is_desired = self._node in (*desired[group], *learning.get(group, ()))
             if group in self._host.groups:
-                if not is_meant and self._has_left(topology, group):
+                if not is_desired and self._has_left(topology, group):
                     self._wiring.close_group(group)
-            elif is_meant:
+            elif is_desired:
                 self._wiring.open_group(group)
             else:
-                self._tell_closed(topology, group)
+                self._report_closed(topology, group)
         self._members.tick(topology)
         for group in desired:
             if group in self._host.groups:
                 conf = self._host.groups[group].raw.conf
                 out = [*leaving, *moved_away(topology, group, desired[group], conf)]
                 # A learner awaiting promotion is not ready to own runs. A permanent one (in memory) is.
-                able = {*conf.voters, *({*conf.learners} - {*desired[group]})}
-                self._serve(group, management.cluster(topology), able, out)
+                eligible = {*conf.voters, *({*conf.learners} - {*desired[group]})}
+                self._reconcile_group(group, management.cluster(topology), eligible, out)
 
-    def _count_grace(self, topology: Reader, leaving: list[NodeId]) -> None:
+    def _update_grace_periods(self, topology: Reader, leaving: list[NodeId]) -> None:
         """Track the grace periods. Every node does this, so that they do not restart with a new leader."""
         now = asyncio.get_running_loop().time()
         self._leaving_since = {node: self._leaving_since.get(node, now) for node in leaving}
-        usual = millis_of(self._config.leave_grace)
+        default_ms = millis_of(self._config.leave_grace)
         self._overdue = {
             node
             for node, since in self._leaving_since.items()
-            if (now - since) * 1_000 >= (management.leave_grace(topology, node) or usual)
+            if (now - since) * 1_000 >= (management.leave_grace(topology, node) or default_ms)
         }
 
-    def _tell_zone(self, present: list[management.Node]) -> None:
+    def _report_zone(self, present: list[management.Node]) -> None:
         """Record this node's configured zone in group 0, if it differs."""
         zone = self._config.zone
         if any(each.id == self._node and each.zone != zone for each in present):
-            self._steps.propose(MANAGEMENT, "zone", SetZone(self._node, zone).encode())
+            self._tasks.propose(MANAGEMENT, "zone", SetZone(self._node, zone).encode())
 
     def _has_left(self, topology: Reader, group: GroupId) -> bool:
         """Return whether group 0 records that this node has left a group that it no longer belongs in.
@@ -204,10 +204,10 @@ class Manager:
         If so, its data for the group is never needed again: a node votes only after group 0 has recorded it as a
         member, and group 0 has now recorded its removal.
         """
-        told = management.placed(topology, group)
-        return told is not None and self._node not in told[1]
+        placement = management.placed(topology, group)
+        return placement is not None and self._node not in placement[1]
 
-    def _tell_closed(self, topology: Reader, group: GroupId) -> None:
+    def _report_closed(self, topology: Reader, group: GroupId) -> None:
         """Report that this node has deleted a group's data, which allows it to rejoin that group.
 
         The report is delayed, so that messages to or from the old member cannot be confused with those of the
@@ -216,38 +216,40 @@ class Manager:
         if self._node not in management.moved_out(topology, group):
             self._closed_since.pop(group, None)
             return
-        now, told = asyncio.get_running_loop().time(), management.placed(topology, group)
+        now, placement = asyncio.get_running_loop().time(), management.placed(topology, group)
         since = self._closed_since.setdefault(group, now)
-        if told is not None and now - since > 2 * self._host.config.silence_max_ms / 1_000:
-            closed = Closed(group, self._node, told[0])
-            self._steps.propose(MANAGEMENT, f"closed-{group}", closed.encode())
+        if placement is not None and now - since > 2 * self._host.config.silence_max_ms / 1_000:
+            closed = Closed(group, self._node, placement[0])
+            self._tasks.propose(MANAGEMENT, f"closed-{group}", closed.encode())
 
     # -------------------------------------------------------------- one execution group
-    def _serve(
+    def _reconcile_group(
         self,
         group: GroupId,
         formed: tuple[str, int] | None,
-        able: set[NodeId],
+        eligible: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
-        """Take the steps that are due in one execution group. ``able`` are its members that can own runs."""
+        """Take the steps that are due in one execution group. ``eligible`` are its members that can own runs."""
         reader = self._host.groups[group].state
-        known = runs.members(reader)
+        published = runs.members(reader)
         if self.stops:
-            self._mark_as_down(group, known)
+            self._mark_as_down(group, published)
         elif self._node in leaving:
-            self._give_up_inherited(group, known)
-        elif known.get(self._node) != (self.incarnation, True) and self._node in able:
-            command = Publish(self._node, self.incarnation, self.stopped if self._may_plan else "")
-            self._steps.propose(group, "publish", command.encode())
-        elif group in self._to_republish and self._node in able:
-            self._steps.once(group, "publish", partial(self._republish, group))
+            self._hand_over_inherited(group, published)
+        elif published.get(self._node) != (self.incarnation, True) and self._node in eligible:
+            command = Publish(
+                self._node, self.incarnation, self.stopped if self._supports_planned else ""
+            )
+            self._tasks.propose(group, "publish", command.encode())
+        elif group in self._to_republish and self._node in eligible:
+            self._tasks.once(group, "publish", partial(self._republish, group))
         if not self._host.groups[group].raw.is_leader:
             return
         if formed is not None and reader.get(runs.SLOT_MAP) is None:
             bitmap = management.slots_of(group, formed[1])
-            self._steps.propose(group, "slots", OwnSlots(bitmap).encode())
-        self._take_over(group, known, able, leaving)
+            self._tasks.propose(group, "slots", OwnSlots(bitmap).encode())
+        self._take_over(group, published, eligible, leaving)
         if self._ticks % FORGET_EVERY_TICKS == 0 and retention.waits(reader):
             self._forget(group)
 
@@ -258,30 +260,34 @@ class Manager:
         await self._host.propose(group, Many([each.encode() for each in both]).encode(), 2.0)
         due.discard(group)
 
-    def _mark_as_down(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
+    def _mark_as_down(self, group: GroupId, published: dict[NodeId, tuple[str, bool]]) -> None:
         """Stop a group from assigning runs to this stopping node. If no other member is up, it keeps its runs."""
-        up = [node for node, (_, is_up) in known.items() if is_up]
+        up = [node for node, (_, is_up) in published.items() if is_up]
         reader = self._host.groups[group].state
-        untold = (
-            self._may_plan and self._node in known and not owners.is_stopping(reader, self._node)
+        is_unannounced = (
+            self._supports_planned
+            and self._node in published
+            and not owners.is_stopping(reader, self._node)
         )
-        if {*up} - {self._node} and (self._node in up or untold):
-            command = self._takeover(known, self._node, [], 0, planned=True)
-            self._steps.propose(group, "stops", command)
+        if {*up} - {self._node} and (self._node in up or is_unannounced):
+            command = self._takeover(published, self._node, [], 0, planned=True)
+            self._tasks.propose(group, "stops", command)
 
-    def _give_up_inherited(self, group: GroupId, known: dict[NodeId, tuple[str, bool]]) -> None:
+    def _hand_over_inherited(
+        self, group: GroupId, published: dict[NodeId, tuple[str, bool]]
+    ) -> None:
         """Hand over the runs of an earlier incarnation, since a leaving member never publishes a new one."""
-        former = known.get(self._node, (self.incarnation,))[0]
-        heirs = [node for node, (_, is_up) in known.items() if is_up and node != self._node]
+        former = published.get(self._node, (self.incarnation,))[0]
+        heirs = [node for node, (_, is_up) in published.items() if is_up and node != self._node]
         reader = self._host.groups[group].state
         if former != self.incarnation and any(runs.owned_ids(reader, self._node)):
             planned = former == self.stopped
-            command = self._takeover(known, self._node, heirs, TAKE_OVER_LIMIT, planned=planned)
-            self._steps.propose_now(group, "inherited", command)
+            command = self._takeover(published, self._node, heirs, TAKE_OVER_LIMIT, planned=planned)
+            self._tasks.propose_now(group, "inherited", command)
 
     def _takeover(
         self,
-        known: dict[NodeId, tuple[str, bool]],
+        published: dict[NodeId, tuple[str, bool]],
         node: NodeId,
         heirs: list[NodeId],
         limit: int,
@@ -289,14 +295,14 @@ class Manager:
         planned: bool = False,
     ) -> bytes:
         """Encode a `TakeOver` that names the known incarnation, since a newer `Publish` may be in flight."""
-        newer = (planned, known[node][0]) if self._may_plan else (False, "")
+        newer = (planned, published[node][0]) if self._supports_planned else (False, "")
         return TakeOver(node, heirs, limit, *newer).encode()
 
     def _take_over(
         self,
         group: GroupId,
-        known: dict[NodeId, tuple[str, bool]],
-        able: set[NodeId],
+        published: dict[NodeId, tuple[str, bool]],
+        eligible: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
         """Take over the runs of members that are dead (see `liveness`) or have been removed.
@@ -307,22 +313,24 @@ class Manager:
         a time limit.
         """
         responds, is_dead = self._liveness.responds, self._liveness.is_dead
-        up = [node for node, (_, is_up) in known.items() if is_up]
+        up = [node for node, (_, is_up) in published.items() if is_up]
         conf = self._host.groups[group].raw.conf
-        alive = [node for node in up if node in able and responds(node)]
+        alive = [node for node in up if node in eligible and responds(node)]
         if 2 * sum(map(responds, conf.voters)) <= len(conf.voters):
             return  # No quorum responds, so this node is the one that is cut off.
         heirs = [node for node in alive if node not in leaving]
         reader = self._host.groups[group].state
-        for node, (_, is_up) in known.items():
+        for node, (_, is_up) in published.items():
             # A removed member may have published itself as up just before it learned of its removal.
             is_out = node not in conf.voters and node not in conf.learners
             lost = is_dead(node) or (is_out and (is_up or node != self._node))
-            if not lost and is_up and (node in leaving or node not in able):
-                self._steps.propose(group, f"leaves-{node}", self._takeover(known, node, heirs, 0))
+            if not lost and is_up and (node in leaving or node not in eligible):
+                self._tasks.propose(
+                    group, f"leaves-{node}", self._takeover(published, node, heirs, 0)
+                )
             elif lost or node in self._overdue:
                 owns = any(runs.owned_ids(reader, node))
-                if is_up and owns and node in able:
+                if is_up and owns and node in eligible:
                     log.warning(
                         "group %d: node %d does not answer; other nodes take over its runs",
                         group,
@@ -331,9 +339,9 @@ class Manager:
                 if is_up or (owns and heirs):
                     # Without heirs, take no runs: they would be parked, even if a `Publish` commits just before.
                     limit = TAKE_OVER_LIMIT if heirs else 0
-                    command = self._takeover(known, node, heirs, limit, planned=not lost)
+                    command = self._takeover(published, node, heirs, limit, planned=not lost)
                     # Do not retry: a retry could take the runs of a node that is responding again.
-                    self._steps.propose_now(group, f"lost-{node}", command)
+                    self._tasks.propose_now(group, f"lost-{node}", command)
 
     def _forget(self, group: GroupId) -> None:
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT
@@ -342,14 +350,14 @@ class Manager:
             history, ids = (Millis(millis_of(each)) for each in kept)
             command, limit = Retain(history, ids, RETAIN_LIMIT).encode(), RETAIN_LIMIT
 
-        async def until_few() -> None:
+        async def repeat_while_full() -> None:
             """Repeat the command until an entry does not reach its limit."""
             result = await self._host.propose(group, command, timeout=2.0)
             while result[0] == "ok" and result[1] >= limit:
                 result = await self._host.propose(group, command, timeout=2.0)
 
-        self._steps.once(group, "forget", until_few)
+        self._tasks.once(group, "forget", repeat_while_full)
 
     def close(self) -> None:
         """Cancel the steps in flight."""
-        self._steps.close()
+        self._tasks.close()

@@ -53,16 +53,16 @@ log = logging.getLogger("raftoral.manager")
 CAUGHT_UP_ENTRIES: Final = 64
 """How close to the leader's commit index a learner must be before it is promoted."""
 
-GIVEN_UP_S: Final = 10.0
+PROMOTION_WAIT_S: Final = 10.0
 """Silence after which a group stops waiting for a node to become a voter."""
 
 HEARD_WITHIN_S: Final = 600.0
 """How long a silent node keeps its share of the replicas, so that a restart causes no rebalancing."""
 
-LEADS_FIRST_S: Final = 2.0
+LEADER_TENURE_S: Final = 2.0
 """Minimum time as a group's leader before handing over for balance."""
 
-HANDS_BACK_EVERY_S: Final = 60.0
+HANDOVER_INTERVAL_S: Final = 60.0
 """Minimum time between such handovers of one group: the other node may have had a reason to hand it back."""
 
 PLAN_EVERY_S: Final = 1.0
@@ -71,7 +71,7 @@ PLAN_EVERY_S: Final = 1.0
 MEMORY_LOST_S: Final = 60.0
 """How long to wait for a silent in-memory node. It may only be partitioned, or its machine suspended."""
 
-FAREWELL_S: Final = 5.0
+REMOVAL_NOTICE_S: Final = 5.0
 """How long a forgotten node has to learn of its removal before it is removed from group 0."""
 
 
@@ -79,16 +79,16 @@ class Members:
     """Reconciles the membership of the groups that this node leads."""
 
     def __init__(
-        self, node: NodeId, config: NodeConfig, host: Host, steps: BackgroundTasks
+        self, node: NodeId, config: NodeConfig, host: Host, tasks: BackgroundTasks
     ) -> None:
         self._node = node
         self._config = config
         self._host = host
-        self._steps = steps
-        self._began = self._now()
+        self._tasks = tasks
+        self._started_at = self._now()
         self._leads_since: dict[GroupId, float] = {}
         self._gone_since: dict[NodeId, float] = {}
-        self._gave_at: dict[GroupId, float] = {}
+        self._handed_over_at: dict[GroupId, float] = {}
         self._plan_at = 0.0
         self.at_rest = False
         """Whether every group had its desired members at the last `tick`."""
@@ -97,13 +97,13 @@ class Members:
 
     def tick(self, topology: Reader) -> None:
         """Take the next step in each group that this node leads."""
-        meant = management.groups(topology)
-        leaders = planner.leaders(meant)
+        desired = management.groups(topology)
+        leaders = planner.leaders(desired)
         voters = management.management_voters(topology)
-        self.at_rest = self._is_settled(topology, meant, voters)
+        self.at_rest = self._is_settled(topology, desired, voters)
         learners = [each for each in management.staying(topology) if each not in voters]
         learning = management.learners(topology)
-        for group, members in [(MANAGEMENT, voters), *meant.items()]:
+        for group, members in [(MANAGEMENT, voters), *desired.items()]:
             if group not in self._host.groups:
                 continue
             if not self._host.groups[group].raw.is_leader:
@@ -115,13 +115,13 @@ class Members:
                 self._remove_lost(topology)
                 self._move(topology)
                 self._step(topology, group, members, learners)
-            elif self._is_known(topology, group):
+            elif self._ensure_recorded(topology, group):
                 self._step(topology, group, members, learning.get(group, []))
                 self._report_promoted(topology, group)
                 self._spread_leaders(group, members, leaders.get(group, self._node))
 
     def _is_settled(
-        self, topology: Reader, meant: dict[GroupId, list[NodeId]], voters: list[NodeId]
+        self, topology: Reader, desired: dict[GroupId, list[NodeId]], voters: list[NodeId]
     ) -> bool:
         """Return whether no node is joining or leaving any group."""
         conf = self._host.groups[MANAGEMENT].raw.conf
@@ -129,8 +129,8 @@ class Members:
             sorted(conf.voters) == voters
             and conf.members() == {*management.staying(topology)}
             and not management.leaving(topology)
-            and len(management.resting(topology)) == len(meant)
-            and not any(management.incoming(topology, group) for group in meant)
+            and len(management.resting(topology)) == len(desired)
+            and not any(management.incoming(topology, group) for group in desired)
         )
 
     # -------------------------------------------------------------- one group
@@ -142,10 +142,10 @@ class Members:
         present = status.conf.members()
         for node in (*voters, *learners):
             if node not in present:
-                self._steps.change(group, ConfChange(((ConfOp.ADD_LEARNER, node),)))
+                self._tasks.change(group, ConfChange(((ConfOp.ADD_LEARNER, node),)))
                 return
         # Remove only known leavers: any other unexpected member may be newer than our copy of group 0.
-        unwanted = [each for each in sorted(present) if _leaves(topology, each)]
+        unwanted = [each for each in sorted(present) if _is_leaving(topology, each)]
         if group == MANAGEMENT:
             # A node that was removed after requesting to join, but before it was added, must be forgotten too.
             unwanted += [each for each in management.leaving(topology) if each not in present]
@@ -156,17 +156,17 @@ class Members:
             return
         if self._promote(group, status, voters):
             return
-        late = [each for each in voters if each not in status.conf.voters]
+        awaited = [each for each in voters if each not in status.conf.voters]
         if group != MANAGEMENT and len(voters) < management.size_kept(topology, group):
             # One of these nodes will fill the vacancy, at the latest after deleting its old data.
-            late += [each for each in management.may_vote(topology) if each not in voters]
-        if any(self._silent_s(each) < GIVEN_UP_S for each in late):
+            awaited += [each for each in management.may_vote(topology) if each not in voters]
+        if any(self._silent_s(each) < PROMOTION_WAIT_S for each in awaited):
             return
         for node in unwanted:
-            op = self._way_out(topology, group, status, node)
+            op = self._removal_op(topology, group, status, node)
             if op is not None and self._can_spare(status, node):
                 log.debug("group %d: node %d leaves (%s)", group, node, op.name.lower())
-                self._steps.change(group, ConfChange(((op, node),)))
+                self._tasks.change(group, ConfChange(((op, node),)))
                 return
 
     def _promote(self, group: GroupId, status: Status, voters: list[NodeId]) -> bool:
@@ -176,66 +176,66 @@ class Members:
             if node not in status.conf.learners or progress is None or not progress.match:
                 continue  # It has never responded: it requested to join but did not show up.
             caught_up = progress.match + CAUGHT_UP_ENTRIES >= status.commit
-            if caught_up and self._answers(node) and self._decide({*status.conf.voters, node}):
-                self._steps.change(group, ConfChange(((ConfOp.ADD_VOTER, node),)))
+            if caught_up and self._responds(node) and self._has_quorum({*status.conf.voters, node}):
+                self._tasks.change(group, ConfChange(((ConfOp.ADD_VOTER, node),)))
                 return True
         return False
 
-    def _way_out(
+    def _removal_op(
         self, topology: Reader, group: GroupId, status: Status, node: NodeId
     ) -> ConfOp | None:
         """Return the next change towards removing a node from a group, or None if it must wait."""
         if group != MANAGEMENT:
             reader = self._host.groups[group].state
             # While it is up, a start in flight may assign it a run, whose attempt it could not settle.
-            may_get_runs = node in runs.members_up(reader) and self._answers(node)
+            may_get_runs = node in runs.members_up(reader) and self._responds(node)
             return None if may_get_runs or any(runs.owned_ids(reader, node)) else ConfOp.REMOVE
         if management.is_gone(topology, node):
             waited = self._now() - self._gone_since.setdefault(node, self._now())
             # It stops once it has applied its own removal. Keep replicating to it until then.
-            return None if self._answers(node) and waited < FAREWELL_S else ConfOp.REMOVE
+            return None if self._responds(node) and waited < REMOVAL_NOTICE_S else ConfOp.REMOVE
         if management.is_placed(topology, node):
             return None
         if node in status.conf.voters:
             return ConfOp.ADD_LEARNER
-        self._steps.propose(MANAGEMENT, f"gone-{node}", ForgetNode(node).encode())
+        self._tasks.propose(MANAGEMENT, f"gone-{node}", ForgetNode(node).encode())
         return None
 
     def _hand_over(self, group: GroupId, status: Status, voters: list[NodeId]) -> None:
         """Transfer leadership of a group that this node is leaving to another voter."""
-        heirs = [
+        successors = [
             (progress.match, node)
             for node, progress in status.progress.items()
             if node in voters
             and node in status.conf.voters
-            and self._answers(node)
+            and self._responds(node)
             and self._host.can_lead(node)
         ]
-        if not heirs:
+        if not successors:
             # No other node can lead yet, so promote an incoming member first.
             self._promote(group, status, voters)
         elif status.transferee == NOBODY:
-            self._host.transfer_leadership(group, max(heirs)[1])
+            self._host.transfer_leadership(group, max(successors)[1])
 
-    def _spread_leaders(self, group: GroupId, members: list[NodeId], wanted: NodeId) -> None:
+    def _spread_leaders(self, group: GroupId, members: list[NodeId], preferred: NodeId) -> None:
         """Hand a stable group over to its preferred leader, if that node can take over immediately."""
         now = self._now()
         if (
-            wanted == self._node
-            or self._leads_for_s(group) < LEADS_FIRST_S
-            or now - self._gave_at.get(group, -HANDS_BACK_EVERY_S) < HANDS_BACK_EVERY_S
-            or not self._answers(wanted)
+            preferred == self._node
+            or self._leads_for_s(group) < LEADER_TENURE_S
+            or now - self._handed_over_at.get(group, -HANDOVER_INTERVAL_S) < HANDOVER_INTERVAL_S
+            or not self._responds(preferred)
         ):
             return
         status = self._host.groups[group].raw.status()
         if {*members} != {*status.conf.voters} or status.transferee != NOBODY:
             return
-        caught_up = status.progress[wanted].match + CAUGHT_UP_ENTRIES >= status.commit
-        if caught_up and self._has_right_clock(wanted):
-            self._gave_at[group] = now
-            self._host.transfer_leadership(group, wanted)
+        caught_up = status.progress[preferred].match + CAUGHT_UP_ENTRIES >= status.commit
+        if caught_up and self._has_accurate_clock(preferred):
+            self._handed_over_at[group] = now
+            self._host.transfer_leadership(group, preferred)
 
-    def _has_right_clock(self, node: NodeId) -> bool:
+    def _has_accurate_clock(self, node: NodeId) -> bool:
         """Return whether a peer's clock is close enough to the median for it to lead."""
         ahead = self._host.clock_offsets().get(node)
         median = self._host.peer_clocks.off_by()
@@ -243,14 +243,18 @@ class Members:
 
     def _can_spare(self, status: Status, node: NodeId) -> bool:
         """Return whether a majority of the voters responds, both with and without ``node``."""
-        rest = {*status.conf.voters} - {node}
-        return bool(rest) and self._decide(rest) and self._decide({*status.conf.voters})
+        remaining = {*status.conf.voters} - {node}
+        return (
+            bool(remaining)
+            and self._has_quorum(remaining)
+            and self._has_quorum({*status.conf.voters})
+        )
 
-    def _decide(self, voters: Collection[NodeId]) -> bool:
-        return 2 * sum(map(self._answers, voters)) > len(voters)
+    def _has_quorum(self, voters: Collection[NodeId]) -> bool:
+        return 2 * sum(map(self._responds, voters)) > len(voters)
 
     # -------------------------------------------------------------- reports to group 0
-    def _is_known(self, topology: Reader, group: GroupId) -> bool:
+    def _ensure_recorded(self, topology: Reader, group: GroupId) -> bool:
         """Return whether group 0 has recorded an execution group's current members. If not, report them.
 
         The report waits until a majority of the group has committed the change, because a node that sees its
@@ -259,50 +263,50 @@ class Members:
         """
         members = self._host.groups[group]
         present = sorted(members.raw.conf.members())
-        told = management.placed(topology, group)
-        if told is not None and told[1] == present:
+        placement = management.placed(topology, group)
+        if placement is not None and placement[1] == present:
             return True
         seen, since = self._changed.get(group, (None, members.store.applied))
         if seen != present:
             since = members.store.applied
             self._changed[group] = present, since
         status = members.raw.status()
-        sure = [
+        confirmed = [
             node
             for node, progress in status.progress.items()
             if node in status.conf.voters and (node == self._node or progress.commit_known >= since)
         ]
-        if 2 * len(sure) > len(status.conf.voters):
+        if 2 * len(confirmed) > len(status.conf.voters):
             command = Placed(group, members.store.applied, present)
-            self._steps.propose(MANAGEMENT, f"placed-{group}", command.encode())
+            self._tasks.propose(MANAGEMENT, f"placed-{group}", command.encode())
         return False
 
     def _report_promoted(self, topology: Reader, group: GroupId) -> None:
         node = management.incoming(topology, group)
         if node in self._host.groups[group].raw.conf.voters:
-            self._steps.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
+            self._tasks.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
 
     def _fill_groups(self, topology: Reader) -> None:
         """Fill vacancies in groups with nodes that joined or returned later."""
-        meant = management.groups(topology)
-        if min(map(len, meant.values()), default=0) >= management.replicas(topology):
+        desired = management.groups(topology)
+        if min(map(len, desired.values()), default=0) >= management.replicas(topology):
             return
-        living = [each for each in management.staying(topology) if self._answers(each)]
-        if management.filled(topology, living) != meant:
-            self._steps.propose(MANAGEMENT, "fill", FillGroups(living).encode())
+        responding = [each for each in management.staying(topology) if self._responds(each)]
+        if management.filled(topology, responding) != desired:
+            self._tasks.propose(MANAGEMENT, "fill", FillGroups(responding).encode())
 
     def _move(self, topology: Reader) -> None:
         """Propose moving one replica to a node that has fewer."""
         if self._now() < self._plan_at:
             return
-        heard = self.heard_lately(topology)
-        plan = planner.next_move(topology, heard, [*filter(self._answers, heard)])
+        heard = self.recently_heard(topology)
+        plan = planner.next_move(topology, heard, [*filter(self._responds, heard)])
         if plan.move is None:
             self._plan_at = self._now() + PLAN_EVERY_S
         else:
-            self._steps.propose(MANAGEMENT, "move", plan.move.encode())
+            self._tasks.propose(MANAGEMENT, "move", plan.move.encode())
 
-    def heard_lately(self, topology: Reader) -> list[NodeId]:
+    def recently_heard(self, topology: Reader) -> list[NodeId]:
         """Return the nodes that are due a share of the replicas: those silent for at most ten minutes."""
         nodes = management.staying(topology)
         return [each for each in nodes if self._silent_s(each) < HEARD_WITHIN_S]
@@ -314,26 +318,26 @@ class Members:
         """
         if management.leaving(topology):
             return
-        wished = self._config.remove_lost_after
+        configured = self._config.remove_lost_after
         stay, voting = management.staying(topology), management.may_vote(topology)
-        living = [each for each in stay if self._answers(each)]
+        responding = [each for each in stay if self._responds(each)]
         before = management.groups(topology)
         for node in stay:
-            limit = math.inf if wished is None else wished.total_seconds()
+            limit = math.inf if configured is None else configured.total_seconds()
             if node not in voting:
                 limit = min(limit, MEMORY_LOST_S)
             if self._silent_s(node) < limit or self._leads_for_s(MANAGEMENT) < limit:
                 continue
-            after = management.after_removal(topology, node, living)
+            after = management.after_removal(topology, node, responding)
             if all(len(after[group]) >= len(members) for group, members in before.items()):
                 log.warning(
                     "node %d did not answer for %.0f s: removing it from the cluster", node, limit
                 )
-                self._steps.propose(MANAGEMENT, "lost", RemoveNode(node, living).encode())
+                self._tasks.propose(MANAGEMENT, "lost", RemoveNode(node, responding).encode())
                 return
 
     # -------------------------------------------------------------- liveness
-    def _answers(self, node: NodeId) -> bool:
+    def _responds(self, node: NodeId) -> bool:
         return node == self._node or self._host.heard(node) <= self._config.election_timeout_s
 
     def _silent_s(self, node: NodeId) -> float:
@@ -341,7 +345,7 @@ class Members:
         if node == self._node:
             return 0.0
         # A node that has just started has heard from no peer, which says nothing about them.
-        return min(self._host.heard(node), self._now() - self._began)
+        return min(self._host.heard(node), self._now() - self._started_at)
 
     def _leads_for_s(self, group: GroupId) -> float:
         return self._now() - self._leads_since[group]
@@ -352,21 +356,21 @@ class Members:
 
 
 def moved_away(
-    topology: Reader, group: GroupId, meant: list[NodeId], conf: ConfState
+    topology: Reader, group: GroupId, desired: list[NodeId], conf: ConfState
 ) -> list[NodeId]:
     """Return the members that were moved out of a group and can now be removed.
 
     They stay until all desired members are voters, so that a move never costs the group a voter. Only members
     that group 0 has recorded are returned: any other may be newer than our copy of group 0.
     """
-    told = management.placed(topology, group)
-    stays = [*meant, *management.learners(topology).get(group, ())]
-    extra = [] if told is None else [each for each in told[1] if each not in stays]
-    if not extra or not set(meant) <= set(conf.voters):
+    placement = management.placed(topology, group)
+    stays = [*desired, *management.learners(topology).get(group, ())]
+    extra = [] if placement is None else [each for each in placement[1] if each not in stays]
+    if not extra or not set(desired) <= set(conf.voters):
         return []
     staying = management.staying(topology)
     return [each for each in extra if each in staying]
 
 
-def _leaves(topology: Reader, node: NodeId) -> bool:
+def _is_leaving(topology: Reader, node: NodeId) -> bool:
     return node in management.leaving(topology) or management.is_gone(topology, node)

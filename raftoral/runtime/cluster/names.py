@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.names")
 
 METHOD: Final = "cluster.names"
-ASK_SECONDS: Final = 1.0
+CALL_TIMEOUT_S: Final = 1.0
 
 
 class Names:
@@ -34,10 +34,10 @@ class Names:
         self._host = host
         self._transport = transport
         self._learned = dict(learned)
-        self._asking: asyncio.Task[None] | None = None
+        self._query_task: asyncio.Task[None] | None = None
         transport.name_of = self.name_of
-        transport.on_unknown = self._ask
-        transport.serve(METHOD, self._tell)
+        transport.on_unknown = self._start_query
+        transport.serve(METHOD, self._serve_names)
 
     def name_of(self, node: NodeId) -> str | None:
         """Return the name of the node with this id, or None if it is unknown."""
@@ -47,26 +47,28 @@ class Names:
 
     def close(self) -> None:
         """Cancel the query in flight."""
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._query_task is not None:
+            self._query_task.cancel()
 
-    def _ask(self, node: NodeId) -> None:
+    def _start_query(self, node: NodeId) -> None:
         """Start querying the peers for the name of ``node``, unless a query is already in flight."""
-        if self._asking is None or self._asking.done():
-            self._asking = asyncio.get_running_loop().create_task(self._ask_peers(node))
+        if self._query_task is None or self._query_task.done():
+            self._query_task = asyncio.get_running_loop().create_task(self._query_peers(node))
 
-    async def _ask_peers(self, node: NodeId) -> None:
+    async def _query_peers(self, node: NodeId) -> None:
         for peer in self._transport.connected():
             try:
-                told = await self._transport.call(peer, METHOD, None, ASK_SECONDS)
+                response = await self._transport.call(peer, METHOD, None, CALL_TIMEOUT_S)
             except RaftoralError as error:
                 log.debug("node %d does not tell the names: %s", peer, error)
                 continue
-            self._learned |= {NodeId(each): name for each, name in cast("list[list[Any]]", told)}
+            self._learned |= {
+                NodeId(each): name for each, name in cast("list[list[Any]]", response)
+            }
             if self.name_of(node) is not None:
                 break
         self._transport.names_changed()
 
-    async def _tell(self, _sender: NodeId, _body: Value) -> Value:
+    async def _serve_names(self, _sender: NodeId, _body: Value) -> Value:
         state = self._host.groups[MANAGEMENT].state
         return [[each.id, each.name] for each in management.nodes(state)]

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 HAND_OVERS_MAX: Final = 8
 """Handover attempts, four per second, that a node without disk space makes before it stops."""
 
-NEWS_SHARE: Final = 0.05
+REPORT_THRESHOLD: Final = 0.05
 """Free space is reported to peers when it has changed by this fraction."""
 
 
@@ -50,21 +50,21 @@ class Condition(NamedTuple):
 class NodeReports:
     """The latest known condition of each node. Call all methods in the node's loop."""
 
-    def __init__(self, routing: Routing, host: Host, look: Callable[[], Condition]) -> None:
-        """``look`` measures this node's current condition."""
+    def __init__(self, routing: Routing, host: Host, measure: Callable[[], Condition]) -> None:
+        """``measure`` measures this node's current condition."""
         self.known: dict[NodeId, Condition] = {}
         self.short: dict[GroupId, Level] = {}
         """The groups, local or remote, that accept no new work (`Level.FULL`) or write nothing (`Level.LAST`)."""
         self._routing = routing
         self._host = host
-        self._look = look
-        self._told: dict[NodeId, Condition] = {}
+        self._measure = measure
+        self._reported: dict[NodeId, Condition] = {}
         self._tasks: set[asyncio.Task[object]] = set()
-        self._has_looked = False
-        self._makes_way = False
+        self._has_measured = False
+        self._is_stepping_aside = False
         self._hand_overs = 0
-        self._end: StorageFailed | None = None
-        routing.serve_peer("node.condition", self._take)
+        self._stop_error: StorageFailed | None = None
+        routing.serve_peer("node.condition", self._serve_condition)
         routing.check_room = self.check_room
 
     def tick(self) -> None:
@@ -72,34 +72,34 @@ class NodeReports:
 
         Raises `StorageFailed` once this node has stepped aside for nodes with more disk space.
         """
-        if self._end is not None:
-            raise self._end
-        own = self._look_here()
-        self._judge()
+        if self._stop_error is not None:
+            raise self._stop_error
+        own = self._measure_local()
+        self._update_levels()
         for node in self._routing.peers():
-            if _is_news(self._told.get(node, Condition()), own):
-                self._told[node] = own
-                self._begin(self._tell(node, own))
-        if own.room.level is Level.LAST and not self._makes_way:
-            self._makes_way = True
-            self._begin(self._make_way(own))
+            if _has_changed(self._reported.get(node, Condition()), own):
+                self._reported[node] = own
+                self._spawn(self._exchange(node, own))
+        if own.room.level is Level.LAST and not self._is_stepping_aside:
+            self._is_stepping_aside = True
+            self._spawn(self._step_aside(own))
 
-    def _look_here(self) -> Condition:
+    def _measure_local(self) -> Condition:
         """Measure this node's condition, and update the groups' levels immediately if its own has changed."""
-        before, own = self._room(self._host.node), self._look()
+        before, own = self._disk_space(self._host.node), self._measure()
         self.known[self._host.node] = own
         if own.room.level != before.level:
-            self._judge()
+            self._update_levels()
         return own
 
-    def _begin(self, work: Coroutine[Any, Any, object]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def peer_lost(self, node: NodeId) -> None:
         """Resend our report when the peer reconnects, since it may have restarted."""
-        self._told.pop(node, None)
+        self._reported.pop(node, None)
 
     def has_stopped(self, node: NodeId) -> bool:
         """Return whether a node was recently stopped on purpose, and may just be restarting."""
@@ -114,17 +114,17 @@ class NodeReports:
 
     def check_room(self, group: GroupId) -> None:
         """Raise `DiskFull` if a group accepts no new work."""
-        if not self._has_looked:
+        if not self._has_measured:
             # A small disk may fill up before the next tick. The requests of one loop iteration share a
             # measurement, since none of them is written before the next iteration.
-            self._look_here()
-            self._has_looked = True
-            asyncio.get_running_loop().call_soon(setattr, self, "_has_looked", False)
+            self._measure_local()
+            self._has_measured = True
+            asyncio.get_running_loop().call_soon(setattr, self, "_has_measured", False)
         if group in self.short:
             full = [
-                f"node {node} ({in_words(self._room(node).free)} left)"
+                f"node {node} ({in_words(self._disk_space(node).free)} left)"
                 for node in self._voters(group)
-                if self._room(node).level >= Level.FULL
+                if self._disk_space(node).level >= Level.FULL
             ]
             raise DiskFull(
                 f"group {group} takes no new work, since disks are almost full: {', '.join(full)}. Free some "
@@ -132,55 +132,57 @@ class NodeReports:
             )
 
     # -------------------------------------------------------------- between nodes
-    async def _tell(self, node: NodeId, own: Condition) -> bool:
+    async def _exchange(self, node: NodeId, own: Condition) -> bool:
         """Exchange conditions with a peer, and return whether it responded."""
         try:
-            self._learn(node, await self._routing.call(node, "node.condition", _plain(own)))
+            self._record(node, await self._routing.call(node, "node.condition", _to_wire(own)))
         except UsageError:
             pass  # The peer runs an older release, which lacks this call.
         except RaftoralError:
-            self._told.pop(node, None)
+            self._reported.pop(node, None)
             return False
         return True
 
-    async def _take(self, node: NodeId, *told: Value) -> Value:
-        self._learn(node, [*told])
-        return _plain(self._look_here())
+    async def _serve_condition(self, node: NodeId, *fields: Value) -> Value:
+        self._record(node, [*fields])
+        return _to_wire(self._measure_local())
 
-    def _learn(self, node: NodeId, told: Value) -> None:
-        match told:
+    def _record(self, node: NodeId, fields: Value) -> None:
+        match fields:
             case [int(free), int(size), int(certificate), int(authority), *more]:
                 stops = more[:1] == [True]  # Older releases omit this field.
                 self.known[node] = Condition(DiskSpace(free, size), certificate, authority, stops)
-                self._judge()
+                self._update_levels()
             case _:
                 raise UsageError("the condition of a node is numbers")
 
     # -------------------------------------------------------------- full disks
-    def _judge(self) -> None:
+    def _update_levels(self) -> None:
         """Recompute which groups lack disk space."""
         self.short = {}
         if all(each.room.level < Level.FULL for each in self.known.values()):
             return
-        there = {self._host.node, *self._routing.peers()}
+        reachable = {self._host.node, *self._routing.peers()}
         for group in (MANAGEMENT, *self._routing.groups()):
-            level = self._level(group, there)
+            level = self._level(group, reachable)
             if level is not None and level >= Level.FULL:
                 self.short[group] = level
 
     def _voters(self, group: GroupId) -> list[NodeId]:
-        here = self._host.groups.get(group)
-        return [*(self._host.members_of(group) if here is None else here.raw.conf.voters)]
+        local = self._host.groups.get(group)
+        return [*(self._host.members_of(group) if local is None else local.raw.conf.voters)]
 
-    def _level(self, group: GroupId, there: Collection[NodeId]) -> Level | None:
-        """Return a group's level, assuming that only its voters in ``there`` respond."""
+    def _level(self, group: GroupId, reachable: Collection[NodeId]) -> Level | None:
+        """Return a group's level, assuming that only its voters in ``reachable`` respond."""
         voters = self._voters(group)
-        return group_level(len(voters), [self._room(n).level for n in voters if n in there])
+        return group_level(
+            len(voters), [self._disk_space(n).level for n in voters if n in reachable]
+        )
 
-    def _room(self, node: NodeId) -> DiskSpace:
+    def _disk_space(self, node: NodeId) -> DiskSpace:
         return self.known.get(node, Condition()).room
 
-    async def _make_way(self, own: Condition) -> None:
+    async def _step_aside(self, own: Condition) -> None:
         """Stop this node cleanly, if each of its groups has a majority with enough space without it.
 
         It first exchanges conditions with every peer. So if the disks of two nodes fill up simultaneously, at
@@ -188,30 +190,30 @@ class NodeReports:
         """
         try:
             peers = list(self._routing.peers())
-            answered = await asyncio.gather(*(self._tell(each, own) for each in peers))
-            there = [node for node, answers in zip(peers, answered, strict=True) if answers]
-            levels = [self._level(group, there) for group in self._host.groups]
+            responded = await asyncio.gather(*(self._exchange(each, own) for each in peers))
+            reachable = [node for node, ok in zip(peers, responded, strict=True) if ok]
+            levels = [self._level(group, reachable) for group in self._host.groups]
             if any(level is None or level >= Level.FULL for level in levels):
                 return
             self._hand_overs += 1
             handed_over = [self._host.step_aside(group) for group in self._host.groups]
             if not any(handed_over) or self._hand_overs > HAND_OVERS_MAX:
-                self._end = StorageFailed(
+                self._stop_error = StorageFailed(
                     f"the disk of this node has only {in_words(own.room.free)} left, so it makes way for the nodes "
                     "with more room. Free some space, or make the disk larger, and start the node again"
                 )
         finally:
-            self._makes_way = False
+            self._is_stepping_aside = False
 
 
-def _plain(condition: Condition) -> list[Value]:
+def _to_wire(condition: Condition) -> list[Value]:
     return [*condition.room, *condition[1:]]
 
 
-def _is_news(told: Condition, now: Condition) -> bool:
-    changed = abs(told.room.free - now.room.free)
+def _has_changed(reported: Condition, current: Condition) -> bool:
+    changed = abs(reported.room.free - current.room.free)
     return (
-        told.room.level != now.room.level
-        or changed > NEWS_SHARE * told.room.free
-        or told[1:] != now[1:]
+        reported.room.level != current.room.level
+        or changed > REPORT_THRESHOLD * reported.room.free
+        or reported[1:] != current[1:]
     )

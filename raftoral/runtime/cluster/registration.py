@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 log = logging.getLogger("raftoral.node")
 
-ANSWER_SECONDS: Final = 2.0
+REQUEST_TIMEOUT_S: Final = 2.0
 PAUSE_SECONDS: Final = 0.05
 
 
@@ -44,52 +44,52 @@ async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -
         # A founder may have been stopped before its first commands were committed. Later on it hands some of its
         # groups to other nodes, so ``groups`` is meaningful only until the cluster is formed.
         if management.cluster(host.groups[MANAGEMENT].state) is None:
-            await _insist(
+            await _propose_with_retry(
                 host, FormCluster(me.cluster, groups, NEWEST, config.replicas or REPLICAS)
             )
-        await _insist(host, _founding(me, config))
+        await _propose_with_retry(host, _add_founder(me, config))
     if config.groups is not None:
-        await _insist(host, FormCluster(me.cluster, config.groups))
+        await _propose_with_retry(host, FormCluster(me.cluster, config.groups))
     else:
-        await _until_answered(partial(host.read_barrier, MANAGEMENT, timeout=ANSWER_SECONDS))
+        await _retry_unavailable(partial(host.read_barrier, MANAGEMENT, timeout=REQUEST_TIMEOUT_S))
     known = management.node(host.groups[MANAGEMENT].state, me.node)
-    here = config.reachable_at, config.http
-    if known is not None and (known.address, known.http) != here:
-        await _insist(host, MoveNode(me.node, *here))
+    addresses = config.reachable_at, config.http
+    if known is not None and (known.address, known.http) != addresses:
+        await _propose_with_retry(host, MoveNode(me.node, *addresses))
 
 
-def _founding(me: Identity, config: NodeConfig) -> AddNode:
+def _add_founder(me: Identity, config: NodeConfig) -> AddNode:
     nonce = me.cluster.removesuffix(MIGRATED)  # A migrated founder keeps its original nonce.
     return AddNode(nonce, me.name, config.reachable_at, config.http, in_memory=config.in_memory)
 
 
-async def until_copied(host: Host, expect: int, say: Callable[[str], None]) -> None:
+async def until_copied(host: Host, expect: int, report_waiting: Callable[[str], None]) -> None:
     """Wait until the cluster has ``expect`` nodes and each local group has as many voters, or all its replicas.
 
     A founder starts alone, so anything that it acknowledged earlier would exist only on its disk. Further voters
     are not awaited: one that joined and died immediately would block all nodes that join later.
     """
     while True:
-        zero = host.groups[MANAGEMENT]
-        copies = min(expect, management.replicas(zero.state))
-        present = len(list(management.nodes(zero.state)))
-        meant = {
-            **management.groups(zero.state),
-            MANAGEMENT: management.management_voters(zero.state),
+        group_zero = host.groups[MANAGEMENT]
+        copies = min(expect, management.replicas(group_zero.state))
+        present = len(list(management.nodes(group_zero.state)))
+        desired = {
+            **management.groups(group_zero.state),
+            MANAGEMENT: management.management_voters(group_zero.state),
         }
         if present < expect:
-            say(f"the cluster is being founded: {present} of {expect} nodes are in it")
+            report_waiting(f"the cluster is being founded: {present} of {expect} nodes are in it")
         elif all(
-            len(here.raw.conf.voters) >= min(copies, len(meant[group]))
-            for group, here in host.groups.items()
+            len(local.raw.conf.voters) >= min(copies, len(desired[group]))
+            for group, local in host.groups.items()
         ):
             return
         else:
-            say("the groups of the cluster are being copied to its new nodes")
+            report_waiting("the groups of the cluster are being copied to its new nodes")
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def deploy_all(definitions: Iterable[Definition], deploying: DefinitionService) -> list[str]:
+async def deploy_all(definitions: Iterable[Definition], service: DefinitionService) -> list[str]:
     """Deploy the application's Python workflows, and return the error messages of those that are refused.
 
     This node does not own runs of a refused workflow.
@@ -97,23 +97,23 @@ async def deploy_all(definitions: Iterable[Definition], deploying: DefinitionSer
     refused = []
     for definition in definitions:
         try:
-            await _until_answered(partial(deploying.deploy, definition))
+            await _retry_unavailable(partial(service.deploy, definition))
         except UsageError as error:
             refused.append(str(error))
             log.warning("%s", error)
     return refused
 
 
-async def _insist(host: Host, command: Command) -> None:
-    ask = partial(host.propose, MANAGEMENT, command.encode(), timeout=ANSWER_SECONDS)
-    result = await _until_answered(ask)
+async def _propose_with_retry(host: Host, command: Command) -> None:
+    request = partial(host.propose, MANAGEMENT, command.encode(), timeout=REQUEST_TIMEOUT_S)
+    result = await _retry_unavailable(request)
     if result[0] == "refused":
         raise UsageError(result[2])
 
 
-async def _until_answered(ask: Callable[[], Awaitable[T]]) -> T:
+async def _retry_unavailable(request: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
-            return await ask()
+            return await request()
         except Unavailable:
             await asyncio.sleep(PAUSE_SECONDS)

@@ -49,32 +49,36 @@ class Releases:
         """The last known release of each node."""
         self._routing = routing
         self._host = host
-        self._asked: dict[NodeId, asyncio.Task[None]] = {}
+        self._queries: dict[NodeId, asyncio.Task[None]] = {}
         host.refusal = self._refusal
-        routing.serve("release.tell", self._tell)
-        routing.serve("release.use", self._use)
+        routing.serve("release.tell", self._serve_release)
+        routing.serve("release.use", self._serve_use)
 
     def tick(self) -> None:
         """Query newly connected nodes. Raises `ReleaseTooOld` if this node cannot read the cluster's format."""
-        now = management.cluster_format(self._routing.topology)
-        if now > NEWEST:
-            raise ReleaseTooOld(f"the cluster writes format {now}, and this release reads {NEWEST}")
-        self._host.use_format(now)
-        self._host.sleep.with_peers = supports(now, "idle_frames")
-        if now == NEWEST:
+        current = management.cluster_format(self._routing.topology)
+        if current > NEWEST:
+            raise ReleaseTooOld(
+                f"the cluster writes format {current}, and this release reads {NEWEST}"
+            )
+        self._host.use_format(current)
+        self._host.sleep.with_peers = supports(current, "idle_frames")
+        if current == NEWEST:
             self._host.refusal = None  # This release writes nothing newer, so skip the check.
         for node in management.nodes(self._routing.topology):
-            if node.id not in self._asked and self._routing.is_connected(node.id):
-                self._asked[node.id] = asyncio.get_running_loop().create_task(self._ask(node.id))
+            if node.id not in self._queries and self._routing.is_connected(node.id):
+                self._queries[node.id] = asyncio.get_running_loop().create_task(
+                    self._query(node.id)
+                )
 
     def peer_lost(self, node: NodeId) -> None:
         """Query the peer again when it reconnects, since it may run a different release."""
-        if (task := self._asked.pop(node, None)) is not None:
+        if (task := self._queries.pop(node, None)) is not None:
             task.cancel()
 
     def close(self) -> None:
         """Cancel the queries in flight."""
-        for task in self._asked.values():
+        for task in self._queries.values():
             task.cancel()
 
     def too_old(self, error: ReleaseTooOld) -> ReleaseTooOld:
@@ -88,30 +92,30 @@ class Releases:
         )
 
     # -------------------------------------------------------------- the upgrade
-    def pending(self, answering: Container[NodeId] | None = None) -> str:
+    def pending(self, responding: Container[NodeId] | None = None) -> str:
         """Describe what remains to be done to finish the upgrade, or return an empty string.
 
-        If ``answering`` is given, only the nodes in it count as upgraded.
+        If ``responding`` is given, only the nodes in it count as upgraded.
         """
         topology = self._routing.topology
-        now, wanted = management.cluster_format(topology), self._wanted()
+        current, wanted = management.cluster_format(topology), self._target_format()
         todo = []
         for node in management.nodes(topology):
             release = self.known.get(node.id)
-            who = f"node {node.id} ({node.name})"
+            label = f"node {node.id} ({node.name})"
             if release is not None and release.format < wanted:
                 todo.append(
-                    f"{who} runs release {release.name}: stop it, install {self._newest()}, and start it again"
+                    f"{label} runs release {release.name}: stop it, install {self._newest()}, and start it again"
                 )
-            elif now < wanted and (
-                release is None or (answering is not None and node.id not in answering)
+            elif current < wanted and (
+                release is None or (responding is not None and node.id not in responding)
             ):
-                todo.append(f"{who} does not answer: start it, or remove it from the cluster")
-        if todo or now == wanted:
+                todo.append(f"{label} does not answer: start it, or remove it from the cluster")
+        if todo or current == wanted:
             return "; ".join(todo)
         return (
             f"all nodes run release {RELEASES.get(wanted, self._newest())} or newer: `raftoral upgrade --finish` "
-            f"enables its new features; until then each node can still be rolled back to release {RELEASES[now]}"
+            f"enables its new features; until then each node can still be rolled back to release {RELEASES[current]}"
         )
 
     async def finish(self) -> None:
@@ -122,13 +126,13 @@ class Releases:
         await self._routing.barrier(MANAGEMENT)
         topology = self._routing.topology
         nodes = [each.id for each in management.nodes(topology)]
-        answers = await asyncio.gather(*map(self._heard, nodes))
-        wanted = self._wanted()
+        responded = await asyncio.gather(*map(self._fetch_release, nodes))
+        wanted = self._target_format()
         if management.cluster_format(topology) == wanted:
             return
-        if not all(answers) or any(self.known[each].format < wanted for each in nodes):
+        if not all(responded) or any(self.known[each].format < wanted for each in nodes):
             raise UsageError(
-                self.pending([n for n, answer in zip(nodes, answers, strict=True) if answer])
+                self.pending([n for n, ok in zip(nodes, responded, strict=True) if ok])
             )
         # From here on the nodes cannot be rolled back, even if switching the format then fails.
         for node in nodes:
@@ -136,7 +140,7 @@ class Releases:
         command = UseFormat(wanted, RELEASES[wanted], nodes)
         await self._routing.propose(MANAGEMENT, command.encode())
 
-    def _wanted(self) -> int:
+    def _target_format(self) -> int:
         # Include this node, which group 0 may not have recorded yet.
         nodes = {
             self._routing.node,
@@ -158,11 +162,11 @@ class Releases:
         return Unavailable(upgrade_required(needed))
 
     # -------------------------------------------------------------- calls
-    async def _ask(self, node: NodeId) -> None:
-        if not await self._heard(node):
-            self._asked.pop(node, None)
+    async def _query(self, node: NodeId) -> None:
+        if not await self._fetch_release(node):
+            self._queries.pop(node, None)
 
-    async def _heard(self, node: NodeId) -> bool:
+    async def _fetch_release(self, node: NodeId) -> bool:
         """Fetch a node's release, and return whether it responded."""
         try:
             match await self._routing.call(node, "release.tell", []):
@@ -177,10 +181,10 @@ class Releases:
         except RaftoralError:
             return False
 
-    async def _tell(self) -> Value:
+    async def _serve_release(self) -> Value:
         return [*THIS]
 
-    async def _use(self, number: int) -> Value:
+    async def _serve_use(self, number: int) -> Value:
         if number > NEWEST:
             raise UsageError(
                 f"this node runs release {__version__}, which does not read format {number}"

@@ -39,22 +39,22 @@ class Removal:
         - `UsageError` if it is the last node, or if a group has no majority or would lose it.
         - `Unavailable` if group 0 cannot commit now.
         """
-        topology, living = self._routing.topology, self._living()
+        topology, reachable = self._routing.topology, self._reachable()
         try:
             await self._routing.barrier(MANAGEMENT)
         except Unavailable:
             voters = self._routing.voters(MANAGEMENT)
-            raise Unavailable(_undecided(voters, living)) from None
+            raise Unavailable(_no_quorum_message(voters, reachable)) from None
         node = find(topology, who)
-        today = {group: self._routing.voters(group) for group in self._routing.groups()}
-        check_rest(topology, node, living, today)
+        current_voters = {group: self._routing.voters(group) for group in self._routing.groups()}
+        check_quorums(topology, node, reachable, current_voters)
         command = RemoveNode(
-            node, sorted(living), 0 if grace is None else max(1, millis_of(grace))
+            node, sorted(reachable), 0 if grace is None else max(1, millis_of(grace))
         ).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return None if result[1] == "gone" else node
 
-    def _living(self) -> set[NodeId]:
+    def _reachable(self) -> set[NodeId]:
         routing = self._routing
         return {
             each.id
@@ -79,51 +79,51 @@ def find(topology: Reader, who: int | str) -> NodeId:
     raise UnknownNode(f"there is no node {who!r:.60}; the nodes are: {listed}")
 
 
-def check_rest(
+def check_quorums(
     topology: Reader,
     node: NodeId,
-    living: Collection[NodeId],
-    today: Mapping[GroupId, Collection[NodeId]],
+    reachable: Collection[NodeId],
+    current_voters: Mapping[GroupId, Collection[NodeId]],
 ) -> None:
     """Raise `UsageError` if one of the node's groups has no quorum to remove it, or would have none afterwards.
 
-    ``today`` maps each execution group to its current voters.
+    ``current_voters`` maps each execution group to its current voters.
     """
-    for group, voters in today.items():
-        told = management.placed(topology, group)
-        silent = sorted(set(voters) - set(living))
-        if told is not None and node in told[1] and 2 * len(silent) >= len(voters):
+    for group, voters in current_voters.items():
+        placement = management.placed(topology, group)
+        silent = sorted(set(voters) - set(reachable))
+        if placement is not None and node in placement[1] and 2 * len(silent) >= len(voters):
             raise UsageError(
-                f"node {node} cannot leave group {group} now: of its voters {_listed(voters)}, "
-                f"{_listed(silent)} do not answer, which is too many to decide anything. Start enough of "
+                f"node {node} cannot leave group {group} now: of its voters {_join_ids(voters)}, "
+                f"{_join_ids(silent)} do not answer, which is too many to decide anything. Start enough of "
                 "them that a majority runs, then try again. If their data is lost for ever, see `raftoral "
                 "recover --help`"
             )
     if node not in management.staying(topology):
         return  # It is already leaving, so the rest was checked by the first request.
     before = management.groups(topology)
-    for group, rest in management.after_removal(topology, node, living).items():
+    for group, remaining in management.after_removal(topology, node, reachable).items():
         if group != MANAGEMENT and node not in before[group]:
             continue
-        silent = sorted(set(rest) - set(living))
-        if rest and 2 * len(silent) >= len(rest):
+        silent = sorted(set(remaining) - set(reachable))
+        if remaining and 2 * len(silent) >= len(remaining):
             raise UsageError(
-                f"without node {node}, group {group} would be nodes {_listed(rest)}, of which "
-                f"{_listed(silent)} do not answer: too few to decide anything. Start them, or remove "
+                f"without node {node}, group {group} would be nodes {_join_ids(remaining)}, of which "
+                f"{_join_ids(silent)} do not answer: too few to decide anything. Start them, or remove "
                 "them first"
             )
 
 
-def _undecided(voters: Collection[NodeId], living: Collection[NodeId]) -> str:
+def _no_quorum_message(voters: Collection[NodeId], reachable: Collection[NodeId]) -> str:
     """Explain why group 0 cannot commit, and what to do about it."""
-    silent = sorted(set(voters) - set(living))
+    silent = sorted(set(voters) - set(reachable))
     if 2 * len(silent) < len(voters):
         return "group 0 has no leader just now; try again"
     return (
-        f"group 0 cannot decide: of its voters {_listed(voters)}, {_listed(silent)} do not answer. "
+        f"group 0 cannot decide: of its voters {_join_ids(voters)}, {_join_ids(silent)} do not answer. "
         "Start enough of them that a majority runs, then try again"
     )
 
 
-def _listed(nodes: Collection[NodeId]) -> str:
+def _join_ids(nodes: Collection[NodeId]) -> str:
     return " and ".join(str(node) for node in sorted(nodes)) or "none"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.errors import PeerError, RaftoralError, Unavailable
 from raftoral.ids import NodeId
 from raftoral.runtime.cluster.bootstrap import Newcomer
-from raftoral.transport.addresses import all_at
+from raftoral.transport.addresses import resolve_all
 from raftoral.transport.base import NAME_LENGTH_MAX
 
 if TYPE_CHECKING:
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 METHOD: Final = "cluster.meet"
-ASK_SECONDS: Final = 3.0
-LATELY_S: Final = 10.0
+CALL_TIMEOUT_S: Final = 3.0
+RECENT_S: Final = 10.0
 """How long a newcomer counts as present after it has queried this node."""
-ASKERS_MAX: Final = 256
+NEWCOMERS_MAX: Final = 256
 
 
-class Met(NamedTuple):
+class SeedInfo(NamedTuple):
     """A node's response to a query. For a newcomer, ``cluster`` is empty and ``node`` is 0."""
 
     cluster: str
@@ -49,27 +49,30 @@ class Seeds:
         """This node's announcement while it has no cluster. None if it does not take part in a bootstrap."""
         self._transport = transport
         self._config = config
-        self._askers: dict[str, tuple[float, Newcomer]] = {}
+        self._newcomers: dict[str, tuple[float, Newcomer]] = {}
         self._moved: dict[NodeId, str] = {}
         self._stored: dict[NodeId, str] = {}
         transport.serve(METHOD, self._serve, open_to_strangers=True)
 
-    async def ask(self) -> dict[str, Met | RaftoralError]:
+    async def ask(self) -> dict[str, SeedInfo | RaftoralError]:
         """Query all seeds, and return each one's response or error, by address."""
-        found = [at for seed in self._config.join for at in await all_at(seed)]
-        answers = await asyncio.gather(*map(self._ask, found))
-        for met in answers:
-            if isinstance(met, Met) and met.cluster == self._transport.local.cluster != "":
-                self._moved[NodeId(met.node)] = met.address
-        return dict(zip(found, answers, strict=True))
+        found = [at for seed in self._config.join for at in await resolve_all(seed)]
+        responses = await asyncio.gather(*map(self._query_one, found))
+        for response in responses:
+            if (
+                isinstance(response, SeedInfo)
+                and response.cluster == self._transport.local.cluster != ""
+            ):
+                self._moved[NodeId(response.node)] = response.address
+        return dict(zip(found, responses, strict=True))
 
-    async def _ask(self, address: str) -> Met | RaftoralError:
+    async def _query_one(self, address: str) -> SeedInfo | RaftoralError:
         me = self.me
         body: Value = None if me is None else [*me]
         try:
-            match await self._transport.call(address, METHOD, body, ASK_SECONDS):
+            match await self._transport.call(address, METHOD, body, CALL_TIMEOUT_S):
                 case [str(cluster), int(node), str(at), str(promised)]:
-                    return Met(cluster, node, at, promised)
+                    return SeedInfo(cluster, node, at, promised)
                 case _:
                     return PeerError(f"{address} says nothing that a node would say")
         except RaftoralError as error:
@@ -80,20 +83,20 @@ class Seeds:
             case [str(address), str(promised)] if (
                 max(len(address), len(promised)) <= NAME_LENGTH_MAX
             ):
-                self.askers()
-                if address in self._askers or len(self._askers) < ASKERS_MAX:
-                    self._askers[address] = self._now(), Newcomer(address, promised)
+                self.recent_newcomers()
+                if address in self._newcomers or len(self._newcomers) < NEWCOMERS_MAX:
+                    self._newcomers[address] = self._now(), Newcomer(address, promised)
         local = self._transport.local
         if not local.cluster and self.me is None:
             raise Unavailable("this node is starting; try again")
         promised = self.me.promised if self.me is not None and not local.cluster else ""
         return [local.cluster, local.node, self._config.reachable_at, promised]
 
-    def askers(self) -> list[Newcomer]:
+    def recent_newcomers(self) -> list[Newcomer]:
         """Return the newcomers that queried this node recently."""
-        since = self._now() - LATELY_S
-        self._askers = {at: each for at, each in self._askers.items() if each[0] > since}
-        return [newcomer for _, newcomer in self._askers.values()]
+        since = self._now() - RECENT_S
+        self._newcomers = {at: each for at, each in self._newcomers.items() if each[0] > since}
+        return [newcomer for _, newcomer in self._newcomers.values()]
 
     def corrected(self, stored: Mapping[NodeId, str]) -> dict[NodeId, str]:
         """Return the addresses from group 0, overridden by any newer ones that the seeds reported."""

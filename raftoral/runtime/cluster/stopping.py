@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.node")
 
-LOOK_EVERY_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 HAND_OVER_WITHIN_S: Final = 0.5
 """How long to wait for other nodes to take over leadership."""
 LINGER_S: Final = 1.0
@@ -46,11 +46,11 @@ async def wind_down(
     `CancelledError`.
     """
     manager.stops = True
-    if count := len(_under_way(executors)):
+    if count := len(_in_flight(executors)):
         log.info("this node stops; %d activities have %g s to end", count, grace_s)
-    await _until(lambda: _is_free(manager, executors), grace_s)
-    late = _under_way(executors)
-    for attempt in late:
+    await _poll_until(lambda: _drain_executors(manager, executors), grace_s)
+    overdue = _in_flight(executors)
+    for attempt in overdue:
         context = attempt.context
         log.warning(
             "run %s, step %s: %s did not end within %g s and is interrupted, since this node stops; the step "
@@ -61,26 +61,26 @@ async def wind_down(
             grace_s,
         )
         interrupt(attempt)
-    await _until(lambda: _leads_nothing(host), HAND_OVER_WITHIN_S)
-    if late:
-        await _until(lambda: _is_free(manager, executors), linger_s)
+    await _poll_until(lambda: _hand_over_leadership(host), HAND_OVER_WITHIN_S)
+    if overdue:
+        await _poll_until(lambda: _drain_executors(manager, executors), linger_s)
 
 
-async def _until(true: Callable[[], bool], seconds: float) -> None:
+async def _poll_until(condition: Callable[[], bool], seconds: float) -> None:
     """Poll a condition until it holds, for at most ``seconds``."""
     loop = asyncio.get_running_loop()
-    ends_at = loop.time() + seconds
-    while not true():
-        if loop.time() >= ends_at:
+    deadline = loop.time() + seconds
+    while not condition():
+        if loop.time() >= deadline:
             break
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _under_way(executors: Mapping[GroupId, Executor]) -> list[Attempt]:
+def _in_flight(executors: Mapping[GroupId, Executor]) -> list[Attempt]:
     return [attempt for executor in executors.values() for attempt in executor.under_way()]
 
 
-def _is_free(manager: Manager, executors: Mapping[GroupId, Executor]) -> bool:
+def _drain_executors(manager: Manager, executors: Mapping[GroupId, Executor]) -> bool:
     """Advance the shutdown, and return whether every executor has finished."""
     manager.tick()
     for executor in executors.values():
@@ -89,7 +89,7 @@ def _is_free(manager: Manager, executors: Mapping[GroupId, Executor]) -> bool:
     return all(executor.is_free() for executor in executors.values())
 
 
-def _leads_nothing(host: Host) -> bool:
+def _hand_over_leadership(host: Host) -> bool:
     """Hand over leadership, so that no group has to wait for an election timeout. Return True when done."""
     hands_over = False
     for number, group in host.groups.items():

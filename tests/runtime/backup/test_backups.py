@@ -10,7 +10,7 @@ import pytest
 from raftoral.errors import Unavailable
 from raftoral.runtime.backup.backups import UNREAD_S
 from raftoral.storage.backup import BackupReader
-from raftoral.storage.snapshots import CHUNK_BYTES_MAX, Pairs
+from raftoral.storage.snapshots import CHUNK_BYTES_MAX, PairParser
 from tests.sim.stack.cluster import EXECUTION
 from tests.sim.test_stopping import Service
 
@@ -56,8 +56,8 @@ def check_whole(service, data):
     """Check that the file has the state of each execution group, pair by pair."""
     found = {}
     for place, chunks in BackupReader(io.BytesIO(data), "test").groups():
-        pairs = Pairs()
-        found[place.group] = dict(pair for chunk in chunks for pair in pairs.take(chunk))
+        pairs = PairParser()
+        found[place.group] = dict(pair for chunk in chunks for pair in pairs.feed(chunk))
     for group in EXECUTION:
         state = service._any_member(group).store.machine
         large = {key: value for key, value in state.scan(b"") if len(value) > 50_000}

@@ -6,7 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftoral.runtime.cluster import bootstrap
-from raftoral.runtime.cluster.bootstrap import Newcomer, may_found
+from raftoral.runtime.cluster.bootstrap import Newcomer, may_bootstrap
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,7 +42,7 @@ class Start:
         if at in self.founders or not self.heard[at]:
             return
         self.nodes[at] = self.promise(self.nodes[at], self.heard[at])
-        if may_found(self.nodes[at], self.heard[at], self.asked[at].values(), self.expect):
+        if may_bootstrap(self.nodes[at], self.heard[at], self.asked[at].values(), self.expect):
             self.founders.add(at)
 
     def crash(self, at: str) -> None:

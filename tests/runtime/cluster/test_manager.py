@@ -110,9 +110,9 @@ async def start(host: FakeHost, count: int, **options: Any) -> list[runs.Run]:
 
 async def turn(manager: Manager, able=NODES) -> None:
     """Let the manager look once, and what it began end."""
-    manager._serve(GROUP, None, {*able}, [])
-    while manager._steps._busy:
-        await asyncio.gather(*manager._steps._busy.values())
+    manager._reconcile_group(GROUP, None, {*able}, [])
+    while manager._tasks._busy:
+        await asyncio.gather(*manager._tasks._busy.values())
 
 
 def test_all_runs_of_a_silent_member_are_taken_over_in_parts() -> None:
@@ -164,15 +164,15 @@ def test_a_takeover_that_lands_behind_a_restart_changes_nothing(why) -> None:
         manager = await settled(host)
         await start(host, 30)
         owned = list(runs.owned_ids(host.state, node))
-        manager._may_plan, manager.stops = True, why == "stops"
+        manager._supports_planned, manager.stops = True, why == "stops"
         host.silent = {node} if why == "silent" else set()
         if why == "inherited":
             manager.incarnation = "next"
-            manager._give_up_inherited(GROUP, runs.members(host.state))
+            manager._hand_over_inherited(GROUP, runs.members(host.state))
         else:
-            manager._serve(GROUP, None, {*NODES}, [node] if why == "leaves" else [])
+            manager._reconcile_group(GROUP, None, {*NODES}, [node] if why == "leaves" else [])
         await host.propose(GROUP, Publish(node, "next").encode(), 1)
-        await asyncio.gather(*manager._steps._busy.values())
+        await asyncio.gather(*manager._tasks._busy.values())
         assert host.proposed[-1].lost == node
         assert runs.members_up(host.state) == NODES
         assert list(runs.owned_ids(host.state, node)) == owned

@@ -12,7 +12,7 @@ from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management, runs
 from raftoral.raft.messages import ConfOp
 from raftoral.runtime.base.tasks import BackgroundTasks
-from raftoral.runtime.cluster.members import GIVEN_UP_S, LEADS_FIRST_S
+from raftoral.runtime.cluster.members import LEADER_TENURE_S, PROMOTION_WAIT_S
 from raftoral.runtime.monitoring.state import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore
 from tests.runtime.topology import Topology
@@ -138,7 +138,7 @@ def test_a_leader_leaves_also_where_two_of_five_clocks_are_wrong() -> None:
     for _ in range(2):  # A leader hands a group over for balance once a minute.
         for group in cluster.all_groups():
             lead(cluster, group, 1)
-        cluster.run(LEADS_FIRST_S + 2)
+        cluster.run(LEADER_TENURE_S + 2)
     for number in (2, 4):
         cluster.nodes[NodeId(number)].clock.ahead_ms = -60_000
     cluster.run(1)
@@ -247,7 +247,7 @@ def test_who_is_to_come_in_and_dies_holds_a_removal_up_for_a_while_only() -> Non
     cluster.grow(4)
     cluster.remove(3)
     cluster.nodes[NodeId(4)].kill()
-    cluster.run(GIVEN_UP_S - 1)
+    cluster.run(PROMOTION_WAIT_S - 1)
     assert 3 in cluster.newest_conf(GroupId(1)).voters
     cluster.until(lambda: management.is_gone(zero(cluster), NodeId(3)), SETTLES_S)
     cluster.nodes[NodeId(4)].start()
@@ -356,13 +356,13 @@ def test_a_cluster_at_rest_is_looked_at_once_a_second() -> None:
     looks: Counter[NodeId] = Counter()
 
     def count(node: SimNode) -> None:
-        look = node.manager._look
+        look = node.manager._reconcile
 
         def counted() -> None:
             looks[node.id] += 1
             look()
 
-        node.manager._look = counted  # type: ignore[method-assign]  # counts, passes on
+        node.manager._reconcile = counted  # type: ignore[method-assign]  # counts, passes on
 
     for node in cluster.living():
         count(node)

@@ -7,7 +7,7 @@ import pytest
 from raftoral.errors import UsageError
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines import management
-from raftoral.runtime.cluster.removal import check_rest
+from raftoral.runtime.cluster.removal import check_quorums
 from tests.machines.test_management import Zero
 
 
@@ -23,7 +23,7 @@ def test_no_node_is_removed_from_a_group_that_can_decide_nothing() -> None:
     def ask(node: int, *living: int) -> None:
         alive = [NodeId(each) for each in living]
         voters = {group: [NodeId(each) for each in members] for group, members in today.items()}
-        check_rest(zero.state, NodeId(node), alive, voters)
+        check_quorums(zero.state, NodeId(node), alive, voters)
 
     ask(3, 1, 2, 4, 5, 6)
     for _ in range(2):

@@ -158,7 +158,7 @@ class StackProcess(Process):
         host.add_group = added  # type: ignore[method-assign]  # looks and passes on
         host.on_snapshot = installed
         assert self.engine is not None
-        steps = self.engine._manager._steps  # type: ignore[union-attr]
+        steps = self.engine._manager._tasks  # type: ignore[union-attr]
 
         def checked(propose, gid: GroupId, what: str, command: bytes) -> None:
             if isinstance(taken := decode(command), TakeOver) and taken.limit:
