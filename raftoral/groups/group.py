@@ -188,7 +188,12 @@ class Group:
         """
         first, appended = Index(0), 0
         if self._is_held:
-            return appended, first, self.raw.term, ProposalDropped("a backup begins; propose again")
+            return (
+                appended,
+                first,
+                self.raw.term,
+                ProposalDropped("a backup is starting; propose again"),
+            )
         stamp = self.clock.now().to_bytes(_STAMP_BYTES, "big")
         for payload in request.payloads:
             try:
@@ -208,7 +213,7 @@ class Group:
         try:
             change = ConfChange.decode(payload)
         except RaftoralError as error:
-            raise UsageError(f"this is no membership change: {error}") from None
+            raise UsageError(f"invalid membership change: {error}") from None
         return self.raw.propose_conf_change(change)
 
     def notify_forwarders(self) -> None:
@@ -290,7 +295,7 @@ class Group:
             if isinstance(event, Unreadable):
                 raise ReleaseTooOld(
                     f"entry {index} of group {self.gid} holds {event.what}, which a newer release wrote and this "
-                    "one cannot read. The node stops, and has lost nothing"
+                    "one cannot read. The node is stopping; no data is lost"
                 )
 
     def _record_commit(self, index: Index, term: Term) -> None:

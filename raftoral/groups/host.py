@@ -89,16 +89,16 @@ log = logging.getLogger(__name__)
 
 def _too_large(command: bytes) -> LimitExceeded:
     return LimitExceeded(
-        f"a command of {len(command):,} bytes; at most {COMMAND_BYTES_MAX:,} are taken"
+        f"a command of {len(command):,} bytes exceeds the limit of {COMMAND_BYTES_MAX:,}"
     )
 
 
 def _no_majority(gid: GroupId, silent: Sequence[NodeId]) -> NoMajority:
     nodes = " and ".join(map(str, silent))
     return NoMajority(
-        f"group {gid} has no majority, since node {nodes} does not answer; start it, then try again"
+        f"group {gid} has no majority, since node {nodes} does not respond; start it, then try again"
         if len(silent) == 1
-        else f"group {gid} has no majority, since nodes {nodes} do not answer; start them, then try again"
+        else f"group {gid} has no majority, since nodes {nodes} do not respond; start them, then try again"
     )
 
 
@@ -214,11 +214,11 @@ class Host:
         and the membership.
         """
         if gid in self.groups:
-            raise UsageError(f"group {gid} is here already")
+            raise UsageError(f"group {gid} is already on this node")
         store = self._store.group(gid)
         if bootstrap is not None and store.last_index() == 0:
             if bootstrap.index < 1:
-                raise UsageError("a group begins behind index 1 or later")
+                raise UsageError("the bootstrap index of a group must be at least 1")
             store.bootstrap(bootstrap)
             self._store.flush(sync=True)
         config = Config(
@@ -319,7 +319,7 @@ class Host:
         elif kind is Kind.SNAPSHOT_ACK:
             self._snapshots.on_ack(sender, frame)
         else:
-            raise PeerError(f"the peer sent a {kind.name} frame, which no node takes")
+            raise PeerError(f"the peer sent an unexpected {kind.name} frame")
 
     def _peer_up(self, node: NodeId, wall: Millis) -> None:
         self.peer_clocks.heard(node)
@@ -430,8 +430,8 @@ class Host:
             self.clock_is_off = is_off
             if is_off:
                 log.warning(
-                    "the clock of this node is %.1f s %s the median of all nodes; it leads nothing "
-                    "until the clock is right",
+                    "the clock of this node is %.1f s %s the median of all nodes; it avoids leading groups until "
+                    "the clock is corrected",
                     abs(off_by) / 1_000,
                     "ahead of" if off_by > 0 else "behind",
                 )
@@ -760,7 +760,9 @@ class Host:
         while self._stopped is None:
             group = self.groups.get(gid)
             if group is None:
-                raise Unavailable(f"group {gid} is not on this node; ask one of its members")
+                raise Unavailable(
+                    f"group {gid} is not on this node; send the request to one of its members"
+                )
             barrier: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             group.reads.add(barrier)
             self.schedule(group)
@@ -779,7 +781,7 @@ class Host:
                         raise
                     await asyncio.sleep(pause)
                 elif remaining <= self.config.election_seconds:
-                    raise Unavailable("no quorum answered in time; try again") from None
+                    raise Unavailable("no quorum responded in time; try again") from None
         raise NodeStopped("this node was stopped")
 
     # -------------------------------------------------------------- leadership

@@ -114,7 +114,7 @@ class Waiters:
         """
         former = self._by_index.get(index)
         if former is not None:
-            former[1].fail(_unknown("another leader wrote to its place"))
+            former[1].fail(_unknown("another leader reused its log index"))
         self._by_index[index] = (term, waiter)
 
     def pop(self, index: Index) -> tuple[Term, Waiter] | None:
@@ -214,7 +214,7 @@ class Forwarded:
             frame, int, int, int, int, int, str, int, str
         )
         if not 0 <= accepted + refused <= self._last_id or min(accepted, refused) < 0:
-            raise PeerError("the peer answered more proposals than it was sent")
+            raise PeerError("the peer responded to more proposals than it was sent")
         appended = []
         for number in range(accepted):
             sent = self._sent.get(first + number)
@@ -232,10 +232,10 @@ class Forwarded:
         """Process an APPLIED frame, which carries results from a leader to a non-member."""
         numbers, results = frame.body[::2], frame.body[1::2]
         if len(numbers) != len(results):
-            raise PeerError("the peer sent an APPLIED frame that ends early")
+            raise PeerError("the peer sent a truncated APPLIED frame")
         for number, data in zip(numbers, results, strict=True):
             if type(number) is not int or type(data) is not bytes:
-                raise PeerError("the peer sent an APPLIED frame with a body of another shape")
+                raise PeerError("the peer sent a malformed APPLIED frame")
             sent = self._sent.get(number)
             if sent is None or sent.node != sender:
                 continue
@@ -243,7 +243,7 @@ class Forwarded:
             if data == _DROPPED:
                 sent.proposal.fail(dropped())
             elif data == _TOO_LARGE:
-                sent.proposal.fail(_unknown("it was applied, but no answer could be sent"))
+                sent.proposal.fail(_unknown("it was applied, but its result is too large to send"))
             else:
                 sent.proposal.resolve(_decode_result(data))
 
@@ -251,7 +251,7 @@ class Forwarded:
         """Fail the pending proposals that were forwarded to ``node``."""
         for number in [n for n, sent in self._sent.items() if sent.node == node]:
             self._sent.pop(number).proposal.fail(
-                _unknown(f"node {node} was lost before it answered")
+                _unknown(f"the connection to node {node} was lost before it responded")
             )
 
     def groups(self) -> set[GroupId]:
@@ -272,7 +272,7 @@ class Forwarded:
     def expire(self, now: float) -> None:
         """Fail the proposals whose deadline has passed."""
         for number in [n for n, sent in self._sent.items() if sent.proposal.deadline <= now]:
-            self._sent.pop(number).proposal.fail(_unknown("no answer came in time"))
+            self._sent.pop(number).proposal.fail(_unknown("no response arrived in time"))
 
 
 def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
@@ -305,7 +305,7 @@ def request_of(frame: Frame) -> PeerRequest:
     if kind not in (EntryKind.NORMAL, EntryKind.CONF) or any(
         type(payload) is not bytes for payload in payloads
     ):
-        raise PeerError("the peer sent a PROPOSE frame with a body of another shape")
+        raise PeerError("the peer sent a malformed PROPOSE frame")
     return PeerRequest(EntryKind(kind), bool(wants_result), first, payloads)
 
 
@@ -383,12 +383,12 @@ def _unknown(reason: str) -> ProposalUnknown:
 
 def dropped() -> ProposalDropped:
     """Return the error for an entry that will never commit."""
-    return ProposalDropped("another leader's entry took its place")
+    return ProposalDropped("the proposal was replaced by another leader's entry")
 
 
 def unknown_after_snapshot() -> ProposalUnknown:
     """Return the error for an entry that was skipped by a snapshot."""
-    return _unknown("a snapshot took the place of its entry")
+    return _unknown("its entry was replaced by a snapshot")
 
 
 def unknown_after_removal() -> ProposalUnknown:
@@ -410,4 +410,4 @@ def _decode_result(data: bytes) -> Result:
     try:
         return unpack_record(data)
     except CorruptionError as error:
-        raise PeerError(f"the peer sent a result that is none: {error}") from None
+        raise PeerError(f"the peer sent a malformed result: {error}") from None

@@ -147,5 +147,5 @@ def _decode_idle(frame: Frame) -> _Listed:
     """Decode an IDLE frame. Raises `PeerError` if it is malformed."""
     for each in frame.body:
         if type(each) is not list or [*map(type, each)] != [int, int, int]:
-            raise PeerError("the peer sent an IDLE frame with a body of another shape")
+            raise PeerError("the peer sent a malformed IDLE frame")
     return {gid: (term, commit) for gid, term, commit in frame.body}

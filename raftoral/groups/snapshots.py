@@ -317,7 +317,7 @@ class Snapshots:
             incoming.importer.add(data)
         except (LimitExceeded, UsageError, PeerError) as error:
             self._drop_incoming(group.gid)
-            raise PeerError(f"the peer sent a snapshot that cannot be: {error}") from None
+            raise PeerError(f"the peer sent an invalid snapshot: {error}") from None
         return _Verdict.CONTINUE
 
     def _install(self, group: Group, digest: bytes) -> _Verdict:
@@ -403,12 +403,12 @@ def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
     except (CorruptionError, ValueError):
         term, meta = 0, []
     if type(term) is not int or not 0 < term <= NUMBER_MAX:
-        raise PeerError("the peer began a snapshot without saying of what")
+        raise PeerError("the peer started a snapshot with a malformed header")
     return Term(term), meta_from_wire(meta)
 
 
 def _parts(message: Message, export: SnapshotExport) -> Iterator[tuple[_Part, bytes]]:
-    assert message.snapshot is not None, "an offer says of what"
+    assert message.snapshot is not None, "a SNAPSHOT message carries a snapshot"
     yield _Part.BEGIN, pack_record([message.term, *meta_to_wire(message.snapshot.meta)])
     for chunk in export:
         yield _Part.CHUNK, chunk

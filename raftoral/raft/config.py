@@ -77,7 +77,9 @@ class Config:
     trace: Tracer | None = None
 
     def __post_init__(self) -> None:
-        assert self.id != NOBODY, "0 is nobody"
-        assert 0 < self.heartbeat_ticks < self.election_ticks, "heartbeats must outrun elections"
-        assert self.inflight_max > 0, "at least one append must be allowed to be under way"
-        assert self.message_bytes_max >= 0, "a size is not negative"
+        assert self.id != NOBODY, "node id 0 is reserved"
+        assert 0 < self.heartbeat_ticks < self.election_ticks, (
+            "heartbeat_ticks must be positive and below election_ticks"
+        )
+        assert self.inflight_max > 0, "inflight_max must be positive"
+        assert self.message_bytes_max >= 0, "message_bytes_max must not be negative"

@@ -91,8 +91,8 @@ def _check_committed(log: RaftLog, message: Message) -> None:
         term, index, _, _ = common[-1]
     if index >= log.first_index() - 1 and log.term(index) != term:
         raise CorruptionError(
-            f"entry {index} is committed here in term {log.term(index)}, and the leader has one of term "
-            f"{term} there: the cluster went on without entries that it had acknowledged. This node may "
+            f"entry {index} is committed here in term {log.term(index)}, but the leader's entry at that "
+            f"index has term {term}: the cluster has lost entries that it had acknowledged. This node may "
             "have the only copy, so keep its data folder; `raftoral recover --data` shows what is in it"
         )
 
@@ -100,7 +100,7 @@ def _check_committed(log: RaftLog, message: Message) -> None:
 def on_snapshot(core: Core, message: Message) -> None:
     """Restore the snapshot if it is needed, and respond with the index that the log now reaches."""
     if message.snapshot is None:
-        raise PeerError("a SNAPSHOT message carries a snapshot")
+        raise PeerError("a SNAPSHOT message must carry a snapshot")
     restored = restore(core, message.snapshot)
     index = core.log.last if restored else core.log.committed
     core.send(MessageType.APPEND_RESPONSE, message.from_, index=index)

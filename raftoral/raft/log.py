@@ -127,7 +127,7 @@ class RaftLog:
         self._kept_bytes_max = kept_bytes_max
         if self.applied > self.last:
             raise CorruptionError(
-                f"the state machine has applied entry {self.applied}, the log ends at {self.last}"
+                f"the state machine has applied entry {self.applied}, but the log ends at {self.last}"
             )
 
     # -------------------------------------------------------------- reading
@@ -288,9 +288,9 @@ class RaftLog:
             return
         if index > self.last:
             raise CorruptionError(
-                f"entry {index} is committed, but this log ends at {self.last}: entries that this node "
-                "had acknowledged are gone from its disk, as if that were an older copy. Remove the node "
-                "from the cluster, and let it join with an empty data folder"
+                f"entry {index} is committed, but this log ends at {self.last}: entries that this node had "
+                "acknowledged are gone from its disk, which may be an older copy. Remove the node from the "
+                "cluster, and let it join with an empty data folder"
             )
         self.committed = index
 
@@ -372,7 +372,7 @@ class RaftLog:
     def _truncate(self, index: Index) -> None:
         """Discard the entries from ``index`` onwards."""
         if index <= self.committed:
-            raise CorruptionError(f"a leader replaces entry {index}, which is committed")
+            raise CorruptionError(f"the leader tried to replace entry {index}, which is committed")
         if index < self._entries_first:
             self._entries, self._entries_bytes, self._entries_first = [], 0, index
         else:

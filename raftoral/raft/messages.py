@@ -87,7 +87,7 @@ class ConfState:
     def from_wire(cls, wire: object) -> ConfState:
         """Decode the wire form. Raises `PeerError` if it is malformed."""
         if not isinstance(wire, list) or len(wire) != 5:
-            raise PeerError("a configuration is a list of 5")
+            raise PeerError("a configuration must be a list of 5 items")
         return cls(
             _nodes(wire[0]), _nodes(wire[1]), _nodes(wire[2]), _nodes(wire[3]), _flag(wire[4])
         )
@@ -158,13 +158,13 @@ class ConfChange:
             transition = Transition(data[0])
             end = 3 + 9 * int.from_bytes(data[1:3], "big")
             if len(data) < end:
-                raise CorruptionError("a configuration change ends early")
+                raise CorruptionError("a configuration change is truncated")
             changes = tuple(
                 (ConfOp(data[at]), NodeId(int.from_bytes(data[at + 1 : at + 9], "big")))
                 for at in range(3, end, 9)
             )
         except ValueError as error:
-            raise CorruptionError(f"these bytes hold no configuration change: {error}") from None
+            raise CorruptionError(f"invalid configuration change: {error}") from None
         return cls(changes, transition, data[end:])
 
 
@@ -237,19 +237,19 @@ def check(message: Message) -> None:
     type_, _, _, term, log_term, index, commit, entries, _, hint, context, snapshot = message
     if not 0 <= term | log_term | index | commit | hint <= NUMBER_MAX:
         numbers = (term, log_term, index, commit, hint)
-        raise PeerError(f"a term or an index is 0 to 2**63 - 1, not one of {numbers}")
+        raise PeerError(f"terms and indexes must be 0 to 2**63 - 1, not {numbers}")
     if term == 0 and type_ is not MessageType.READ_INDEX:
-        raise PeerError("only a read request has no term")
+        raise PeerError("only a read request may have no term")
     if len(context) > CONTEXT_BYTES_MAX:
-        raise PeerError(f"the context of a Raft message is at most {CONTEXT_BYTES_MAX} bytes")
+        raise PeerError(f"the context of a Raft message must be at most {CONTEXT_BYTES_MAX} bytes")
     if snapshot is not None or type_ is MessageType.SNAPSHOT:
-        raise PeerError("a snapshot does not travel as a message")
+        raise PeerError("a snapshot must be streamed, not sent as a message")
     expected: int = index
     for entry_term, entry_index, _, _ in entries:
         expected += 1
         if entry_index != expected or not 0 < entry_term <= NUMBER_MAX:
             raise PeerError(
-                f"entry {entry_index} of term {entry_term} stands behind {expected - 1}"
+                f"entry {entry_index} of term {entry_term} cannot follow entry {expected - 1}"
             )
 
 
@@ -262,24 +262,26 @@ def meta_to_wire(meta: SnapshotMeta) -> list[object]:
 def meta_from_wire(wire: object) -> SnapshotMeta:
     """Decode snapshot metadata from its wire form. Raises `PeerError` if it is malformed."""
     if type(wire) is not list or len(wire) != 3:
-        raise PeerError("the meta data of a snapshot is a list of 3")
+        raise PeerError("the metadata of a snapshot must be a list of 3 items")
     index, term, conf = wire
     return SnapshotMeta(Index(_number(index)), Term(_number(term)), ConfState.from_wire(conf))
 
 
 def _nodes(wire: object) -> tuple[NodeId, ...]:
     if type(wire) is not list or len(wire) > MEMBERS_MAX:
-        raise PeerError(f"the members of a configuration are a list of at most {MEMBERS_MAX}")
+        raise PeerError(
+            f"the members of a configuration must be a list of at most {MEMBERS_MAX} nodes"
+        )
     return tuple(sorted({NodeId(_number(node)) for node in wire}))
 
 
 def _number(value: object) -> int:
     if type(value) is not int or not 0 <= value <= NUMBER_MAX:
-        raise PeerError(f"a term, an index or a node is 0 to 2**63 - 1, not {value!r:.40}")
+        raise PeerError(f"a term, index or node id must be 0 to 2**63 - 1, not {value!r:.40}")
     return value
 
 
 def _flag(value: object) -> bool:
     if type(value) is not int or not 0 <= value <= 1:
-        raise PeerError(f"a flag is 0 or 1, not {value!r:.40}")
+        raise PeerError(f"a flag must be 0 or 1, not {value!r:.40}")
     return value == 1

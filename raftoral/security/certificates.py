@@ -57,7 +57,7 @@ def create_authority(
     and ``force`` is not set, because nodes of the old CA could not connect to nodes of the new one.
     """
     if not 1 <= len(cluster) <= 64:
-        raise UsageError(f"--cluster is a name of 1 to 64 characters, not {cluster!r:.80}")
+        raise UsageError(f"--cluster must be a name of 1 to 64 characters, not {cluster!r:.80}")
     key_path, path = folder / "ca.key", folder / "ca.crt"
     refuse_to_replace((key_path, path), force)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -198,7 +198,9 @@ def _host(host: str) -> x509.GeneralName:
     if not host.isascii() or not all(
         part and part.replace("-", "").replace("_", "").isalnum() for part in parts
     ):
-        raise UsageError(f"--host is a host name or an IP address, without a port, not {host!r}")
+        raise UsageError(
+            f"--host must be a host name or an IP address, without a port, not {host!r}"
+        )
     return x509.DNSName(host)
 
 
@@ -208,22 +210,26 @@ def _load_authority(
 ) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     if not (folder / "ca.key").exists() or not (folder / "ca.crt").exists():
         raise UsageError(
-            f"{folder} holds no certificate authority (ca.key and ca.crt); make one with "
-            f"`raftoral certs init --dir {folder}`"
+            f"{folder} holds no certificate authority (ca.key and ca.crt); create one with `raftoral "
+            f"certs init --dir {folder}`"
         )
     certificate = _load_certificate(folder / "ca.crt")
     try:
         key = serialization.load_pem_private_key(read(folder / "ca.key"), None)
     except (ValueError, TypeError):
-        raise UsageError(f"{folder / 'ca.key'} holds no private key without a password") from None
+        raise UsageError(
+            f"{folder / 'ca.key'} is not a private key, or is protected by a password"
+        ) from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise UsageError(f"{folder / 'ca.key'} is no elliptic curve key; make one by `certs init`")
+        raise UsageError(
+            f"{folder / 'ca.key'} is not an elliptic curve key; create one with `raftoral certs init`"
+        )
     if key.public_key() != certificate.public_key():
         raise UsageError(f"ca.key and ca.crt in {folder} do not belong together")
     if certificate.not_valid_after_utc <= now:
         raise UsageError(
-            f"the authority in {folder} expired on {certificate.not_valid_after_utc:%Y-%m-%d}; "
-            "make a new one in another folder, and issue every node a certificate from it"
+            f"the authority in {folder} expired on {certificate.not_valid_after_utc:%Y-%m-%d}; create a "
+            "new one in another folder, and issue every node a certificate from it"
         )
     return key, certificate
 
@@ -249,7 +255,7 @@ def refuse_to_replace(paths: Sequence[Path], force: bool) -> None:
     """Raise `UsageError` if any of the files exists, unless ``force`` is set."""
     existing = [path for path in paths if path.exists()]
     if existing and not force:
-        raise UsageError(f"{existing[0]} is there already; say --force to replace it for good")
+        raise UsageError(f"{existing[0]} already exists; pass --force to replace it permanently")
 
 
 def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:

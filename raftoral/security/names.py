@@ -24,7 +24,7 @@ def checked_name(name: str) -> str:
     """Return ``name`` if it is valid in a certificate. Otherwise raise `UsageError`."""
     if _NAME.fullmatch(name) is None:
         raise UsageError(
-            f"a node with a certificate is named by 1 to 63 of a-z, 0-9 and - (not at the ends), "
+            "the name of a node with a certificate must be 1 to 63 of a-z, 0-9 and - (not at the ends), "
             f"not {name!r:.80}"
         )
     return name

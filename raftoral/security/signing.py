@@ -48,7 +48,7 @@ def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise UsageError(
-            f"{path} holds no key for deployments; make one with `raftoral certs deployer`"
+            f"{path} holds no key for deployments; create one with `raftoral certs deployer`"
         )
     return key.sign(_signed_bytes(definitions))
 
@@ -64,7 +64,7 @@ class Verifier:
             key = None
         if not isinstance(key, Ed25519PublicKey):
             raise UsageError(
-                f"{path} holds no public key for deployments; `raftoral certs deployer` makes one"
+                f"{path} holds no public key for deployments; create one with `raftoral certs deployer`"
             )
         self._key = key
 
@@ -74,10 +74,12 @@ class Verifier:
             self._key.verify(signature, _signed_bytes(definitions))
         except InvalidSignature:
             reason = (
-                "the signature is of another key, or of other code" if signature else "it has none"
+                "the signature is from another key, or for other code"
+                if signature
+                else "this one has no signature"
             )
             raise DefinitionRefused(
-                f"this node takes signed deployments only, and {reason}; deploy with --sign KEY"
+                f"this node accepts signed deployments only, and {reason}; deploy with --sign KEY"
             ) from None
 
 

@@ -120,8 +120,8 @@ class Tls:
         for path in (files.ca, files.cert, files.key):
             if not Path(path).is_file():
                 raise UsageError(
-                    f"there is no file {path}; make certificates with `raftoral certs init` and "
-                    "`raftoral certs issue NAME`, then say --tls DIR/NAME"
+                    f"there is no file {path}; create certificates with `raftoral certs init` and `raftoral certs "
+                    "issue NAME`, then pass --tls DIR/NAME"
                 )
         # Imported late, so that only nodes with certificates pay for it.
         from raftoral.security.certificates import inspect
@@ -140,7 +140,7 @@ class Tls:
                 )
         if self.name not in ("", certificate.node):
             raise UsageError(
-                f"{files.cert} is that of {certificate.node!r}, and this node is {self.name!r}"
+                f"{files.cert} is for {certificate.node!r}, but this node is {self.name!r}"
             )
         self._server, self._client = (
             _context(ssl.PROTOCOL_TLS_SERVER, files),
@@ -164,7 +164,7 @@ class Tls:
         return Channel(
             self._client,
             dns_name(name),
-            f"the certificate there is not that of {name!r}",
+            f"its certificate is not for {name!r}",
             self.revoked,
         )
 
@@ -173,7 +173,7 @@ class Tls:
         return Channel(
             self._client,
             host,
-            f"the certificate there does not name {host}; issue it again with --host {host}",
+            f"its certificate does not name {host}; issue it again with --host {host}",
             self.revoked,
         )
 
@@ -335,8 +335,8 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
         _load_chain(context, files)
     except (ssl.SSLError, OSError, ValueError):
         raise UsageError(
-            f"{files.cert} and {files.key} cannot be used: "
-            "the one holds a certificate, the other the key to it, without a password"
+            f"{files.cert} and {files.key} cannot be used: they must be a certificate and its private "
+            "key, without a password"
         ) from None
     return context
 
@@ -345,7 +345,10 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
 _EXPIRED: Final = (
     "its certificate has expired; issue it a new one with `raftoral certs issue NAME --force`"
 )
-_OTHER_CA: Final = "its certificate is of another CA; the nodes of a cluster get theirs from one `raftoral certs init`"
+_OTHER_CA: Final = (
+    "its certificate is from another CA; all nodes of a cluster need certificates from the same "
+    "`raftoral certs init`"
+)
 _VERIFY_MESSAGES: Final = {
     7: _OTHER_CA,  # a CA with the same name but a different key
     9: "its certificate is not valid yet; compare the clocks of the machines",
@@ -357,21 +360,21 @@ _VERIFY_MESSAGES: Final = {
 }
 _OTHER_NAME: Final = frozenset({62, 64})  # host name mismatch, IP address mismatch
 _ALERT_MESSAGES: Final = {
-    "CERTIFICATE_REQUIRED": "it wants a certificate from this node, which showed none",
-    "UNKNOWN_CA": "it refuses this node's certificate, which is of another CA than its own",
+    "CERTIFICATE_REQUIRED": "it requires a certificate, and this node presented none",
+    "UNKNOWN_CA": "it refuses this node's certificate, which is from another CA",
     "CERTIFICATE_EXPIRED": (
         "it refuses this node's certificate as expired; issue a new one with `raftoral certs issue "
         "NAME --force`"
     ),
     "BAD_CERTIFICATE": (
-        "it refuses this node's certificate: that names another node or host, or is not valid yet; "
+        "it refuses this node's certificate, which names another node or host, or is not valid yet; "
         "its log says which"
     ),
     "PROTOCOL_VERSION": "it does not speak TLS 1.3",
 }
 _REASON_MESSAGES: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
-        "it shows no certificate; start it with --tls and one from `raftoral certs issue`"
+        "it presented no certificate; start it with --tls and a certificate from `raftoral certs issue`"
     ),
     "UNSUPPORTED_PROTOCOL": "it does not speak TLS 1.3",
 }

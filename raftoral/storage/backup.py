@@ -107,7 +107,7 @@ class BackupReader:
         self._name = name
         self._hash = sha256()
         if self._read_exactly(len(FIRST_LINE)) != FIRST_LINE:
-            raise UsageError(f"{name} is no backup that this release of Raftoral can read")
+            raise UsageError(f"{name} is not a backup that this release of Raftoral can read")
         kind, body = self._part()
         if kind != _HEAD:
             raise self._damaged()

@@ -36,8 +36,8 @@ class MigrationNeeded(UsageError):
     def of(cls, path: str | None) -> MigrationNeeded:
         """Return the error for a folder."""
         return cls(
-            f"the store in {path} was written by commit a8fbda7 and is not migrated yet; start a "
-            "node on it once, which migrates it even if no other node answers"
+            f"the store in {path} was written by commit a8fbda7 and is not migrated yet; start a node on "
+            "it once, which migrates it even if no other node responds"
         )
 
 
@@ -272,6 +272,6 @@ class NodeStore:
     def _check_not_failed(self) -> None:
         if self._failure is not None:
             raise StorageFailed(
-                f"the store takes nothing more, since this happened: {self._failure}; "
-                "see to the disk and start the node again"
+                f"the store accepts no more writes after this error: {self._failure}; check the disk and "
+                "start the node again"
             )

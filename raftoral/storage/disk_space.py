@@ -60,7 +60,9 @@ def room_of(path: str) -> DiskSpace:
     try:
         usage = disk_usage(path)
     except OSError as error:
-        raise StorageFailed(f"cannot see how much room {path} has: {error.strerror}") from error
+        raise StorageFailed(
+            f"cannot read the free disk space of {path}: {error.strerror}"
+        ) from error
     return DiskSpace(usage.free, usage.total)
 
 

@@ -216,7 +216,10 @@ class Folder:
             try:
                 database.chmod(0o700)
             except PermissionError:
-                log.warning("other users may read %s, and it belongs to one of them", database)
+                log.warning(
+                    "other users may be able to read %s; its mode cannot be changed, because another user owns it",
+                    database,
+                )
 
     def _read_mark(self) -> int:
         numbers: list[int] = []
@@ -229,13 +232,13 @@ class Folder:
             return max(numbers)
         os.close(self._mark)
         self._claim.close()
-        raise corruption(self.path, "the file `synced` is not what was written")
+        raise corruption(self.path, "the file `synced` is corrupt")
 
 
 def _folder_error(path: str, error: OSError) -> UsageError | StorageFailed:
     if error.errno in _DISK_ERRORS:
         return StorageFailed(f"cannot write to {path}: {error.strerror}")
     return UsageError(
-        f"cannot keep data in {path}: {error.strerror} ({error.filename}); "
-        "give a folder that this process may write to, in a folder that exists"
+        f"cannot keep data in {path}: {error.strerror} ({error.filename}); choose a folder that this "
+        "process may write to, and whose parent exists"
     )

@@ -114,7 +114,8 @@ class GroupStore:
         first = next(self._disk.scan(self._prefix, end), None)
         if first is not None:
             raise records.corruption(
-                self._disk.path, f"group {self.group} has no base, but {records.describe(first[0])}"
+                self._disk.path,
+                f"group {self.group} has no base record, but it has other data ({records.describe(first[0])})",
             )
         self._set(records.BASE, [0, 0])
 
@@ -144,8 +145,8 @@ class GroupStore:
         if self.applied < self.log.base or known > last:
             raise records.corruption(
                 self._disk.path,
-                f"group {self.group} holds log entries {first} to {last}, but has applied "
-                f"{self.applied} and knows of commit {self._hard.commit}",
+                f"group {self.group} holds log entries {first} to {last}, but its applied index is "
+                f"{self.applied} and its commit index is {self._hard.commit}",
             )
 
     # -------------------------------------------------------------- reading the log
@@ -190,7 +191,7 @@ class GroupStore:
         Raises `UsageError` if the group already has a log or a hard state.
         """
         if self.log.last or self._hard != HardState():
-            raise UsageError(f"group {self.group} has begun already, at index {self.log.last}")
+            raise UsageError(f"group {self.group} is already initialized, at index {self.log.last}")
         self._reset_to(meta)
         self._set(records.TAIL, [meta.index, meta.term])
 
@@ -242,7 +243,9 @@ class GroupStore:
         if index <= self.log.base:
             return
         if index > self.applied:
-            raise UsageError(f"entry {index} cannot go, the machine stands at {self.applied}")
+            raise UsageError(
+                f"entry {index} cannot be compacted: the applied index is {self.applied}"
+            )
         self.log.compact(index)
         self._set(records.BASE, [index, self.log.base_term])
 

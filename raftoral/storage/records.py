@@ -58,12 +58,12 @@ STOPPED_KEY: Final = NODE + b"S"
 VOTES: Final = NODE + b"V"
 
 _NAMES: Final = {
-    ACKNOWLEDGED: "what its members have acknowledged",
+    ACKNOWLEDGED: "the record of its members' acknowledgements",
     APPLIED: "the applied index",
     BASE: "the base of the log",
     CONF: "the configuration",
     HARD: "the hard state",
-    RANGE: "the record of which range is its machine's",
+    RANGE: "the record of its active key range",
     TAIL: "the tail of the log",
 }
 _ENTRY: Final = Struct(">IQB")
@@ -133,7 +133,7 @@ def unseal_entry(key: bytes, data: bytes, path: str | None) -> Entry:
 # ------------------------------------------------------------------ corruption errors
 def damaged(key: bytes, path: str | None) -> NoReturn:
     """Raise the `CorruptionError` for the record at ``key``."""
-    raise corruption(path, f"{describe(key)} is not what was written")
+    raise corruption(path, f"{describe(key)} is corrupt")
 
 
 def corruption(path: str | None, what: str) -> CorruptionError:
@@ -141,8 +141,8 @@ def corruption(path: str | None, what: str) -> CorruptionError:
     if path is None:
         return CorruptionError(f"the store in memory is damaged: {what}")
     return CorruptionError(
-        f"the store in {path} is damaged: {what}. Its other members hold the data: keep a copy of "
-        "the folder for analysis, remove it, and let this node join the cluster again"
+        f"the store in {path} is damaged: {what}. The other members of its groups hold the data: keep "
+        "a copy of the folder for analysis, remove it, and let this node join the cluster again"
     )
 
 
@@ -151,7 +151,11 @@ def describe(key: bytes) -> str:
     if key[:5] == VOTES:
         return f"the vote in group {int.from_bytes(key[5:], 'big')}, which this node has left"
     if key[:4] == NODE:
-        return "the node's identity" if key == IDENTITY_KEY else "the node's end"
+        return (
+            "the node's identity"
+            if key == IDENTITY_KEY
+            else "the record of the node's stop or removal"
+        )
     group, letter = int.from_bytes(key[:4], "big"), key[4:5]
     if letter == LOG:
         return f"group {group}, log entry {int.from_bytes(key[5:], 'big')}"

@@ -338,5 +338,5 @@ def _translate_error(path: str, error: Exception) -> CorruptionError | StorageFa
     text = str(error)
     missing = "No such file" in text or "does not exist" in text
     if missing or text.startswith("Corruption"):
-        return corruption(path, f"the database says: {text}")
+        return corruption(path, f"RocksDB reports: {text}")
     return StorageFailed(f"cannot read {path}: {text}")

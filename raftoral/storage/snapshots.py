@@ -107,7 +107,7 @@ class SnapshotImport:
         self._check_open()
         if len(chunk) > CHUNK_BYTES_MAX:
             raise LimitExceeded(
-                f"a chunk of {len(chunk):,} bytes; at most {CHUNK_BYTES_MAX:,} are taken"
+                f"a chunk of {len(chunk):,} bytes exceeds the limit of {CHUNK_BYTES_MAX:,}"
             )
         batch = self._disk.batch()
         put, spare = batch.put, self._spare
@@ -147,11 +147,13 @@ class SnapshotImport:
     def _check_stream(self, digest: bytes) -> None:
         self._pairs.check_end()
         if self._hash.digest() != digest:
-            raise PeerError("a snapshot arrived with another digest than it was sent with")
+            raise PeerError("the snapshot does not match its digest")
 
     def _check_open(self) -> None:
         if not self._open:
-            raise UsageError("this import has ended or was replaced by a newer one; begin again")
+            raise UsageError(
+                "this import has ended or was replaced by a newer one; start a new import"
+            )
 
     def _clear(self) -> None:
         batch = self._disk.batch()
@@ -188,13 +190,17 @@ class PairParser:
         at = 0
         if not self._started and buffer:
             if buffer[0] != _FORMAT:
-                raise PeerError(f"a snapshot of format {buffer[0]}; this version reads {_FORMAT}")
+                raise PeerError(
+                    f"the snapshot has format {buffer[0]}, but this release reads format {_FORMAT}"
+                )
             self._started = True
             at = 1
         while len(buffer) - at >= _LENGTHS.size:
             key_length, value_length = _LENGTHS.unpack_from(buffer, at)
             if key_length + value_length > PAIR_BYTES_MAX:
-                raise PeerError(f"a snapshot with a pair of {key_length + value_length:,} bytes")
+                raise PeerError(
+                    f"the snapshot has an oversized pair of {key_length + value_length:,} bytes"
+                )
             key_at = at + _LENGTHS.size
             value_at = key_at + key_length
             end = value_at + value_length
@@ -211,4 +217,4 @@ class PairParser:
     def check_end(self) -> None:
         """Raise `PeerError` unless the stream may end here."""
         if self._buffer or not self._started:
-            raise PeerError("a snapshot ends in the middle")
+            raise PeerError("the snapshot is truncated")

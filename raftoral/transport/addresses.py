@@ -15,7 +15,9 @@ def split_address(address: str) -> tuple[str, int]:
     is_port = port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65_536
     if colon and host and is_port:
         return host.removeprefix("[").removesuffix("]"), int(port)
-    raise UsageError(f"{address!r:.300} is no address; write host:port, such as 127.0.0.1:7400")
+    raise UsageError(
+        f"{address!r:.300} is not a valid address; write host:port, such as 127.0.0.1:7400"
+    )
 
 
 async def resolve_all(address: str) -> list[str]:

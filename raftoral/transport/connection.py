@@ -241,20 +241,24 @@ class Connection(asyncio.Protocol):
         if kind is Kind.RAFT and self.peer != NOBODY and not self.is_bulk:
             self._owner.on_frame(self.peer, frame)
         elif self.is_bulk and (self.has_dialled or kind is not Kind.SNAPSHOT):
-            raise PeerError(f"the peer sent a {kind.name} frame where only snapshots come in")
+            raise PeerError(
+                f"the peer sent an unexpected {kind.name} frame on a snapshot connection"
+            )
         elif kind is Kind.REQUEST:
             self._owner.rpc.on_request(self, frame)
         elif kind is Kind.REPLY:
             self._owner.rpc.on_reply(frame)
         elif self.peer == NOBODY or kind in (Kind.HELLO, Kind.BULK, Kind.REFUSED):
-            raise PeerError(f"the peer sent a {kind.name} frame, which it may not send now")
+            raise PeerError(
+                f"the peer sent a {kind.name} frame, which is not allowed at this point"
+            )
         else:
             self._owner.on_frame(self.peer, frame)
 
     def _on_handshake_frame(self, frame: Frame) -> None:
         match frame.kind:
             case _ if self._state is _State.UNKNOWN:
-                raise PeerError("the peer went on before it was let in")
+                raise PeerError("the peer sent frames before the handshake finished")
             case Kind.HELLO:
                 version, hello, wall = read_hello(frame)
             case Kind.BULK if self._dialled_as is None:
@@ -270,7 +274,7 @@ class Connection(asyncio.Protocol):
                 )
                 return
             case _:
-                raise PeerError(f"the peer began with a {frame.kind.name} frame, not with HELLO")
+                raise PeerError(f"the peer started with a {frame.kind.name} frame instead of HELLO")
         if self._dialled_as is None:
             self._on_dialler_hello(hello, version, wall)
         else:
@@ -311,7 +315,7 @@ class Connection(asyncio.Protocol):
         if mine.cluster and hello.cluster != mine.cluster:
             self._fail_handshake(
                 PeerError(
-                    f"{self._address} is of cluster {hello.cluster!r}, this node of {mine.cluster!r}"
+                    f"{self._address} belongs to cluster {hello.cluster!r}, but this node belongs to {mine.cluster!r}"
                 )
             )
         elif self._expected is not None and hello.node != self._expected:
@@ -372,7 +376,7 @@ class Connection(asyncio.Protocol):
         if self._state is _State.UNKNOWN and self._unknown is not None:
             self._refuse(f"no node {self._unknown[0].node} is known here; try again")
         else:
-            self.close("it did not greet in time")
+            self.close("the handshake timed out")
 
 
 def _retrieve_exception(future: asyncio.Future[None]) -> None:

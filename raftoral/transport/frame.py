@@ -85,8 +85,7 @@ def encode(frame: Frame) -> bytes:
     record = pack_record(frame)
     if len(record) > FRAME_BYTES_MAX:
         raise LimitExceeded(
-            f"a {frame.kind.name} frame of {len(record):,} bytes; a frame may take "
-            f"{FRAME_BYTES_MAX:,}"
+            f"a {frame.kind.name} frame of {len(record):,} bytes exceeds the limit of {FRAME_BYTES_MAX:,}"
         )
     return _HEADER.pack(len(record), crc32(record)) + record
 
@@ -129,7 +128,7 @@ class Decoder:
             return None
         length, checksum = _HEADER.unpack_from(buffer, at)
         if length > FRAME_BYTES_MAX:
-            raise self._fail(f"a frame of {length:,} bytes; {FRAME_BYTES_MAX:,} is the most")
+            raise self._fail(f"a frame of {length:,} bytes; the limit is {FRAME_BYTES_MAX:,}")
         start = at + _HEADER_BYTES
         end = start + length
         if end > len(buffer):
@@ -137,16 +136,16 @@ class Decoder:
             return None
         record = memoryview(buffer)[start:end]
         if crc32(record) != checksum:
-            raise self._fail("a frame whose checksum does not fit")
+            raise self._fail("a frame whose checksum does not match")
         self._at = end
         if not buffer.startswith(_RAFT_HEAD, start):
             return self._frame(record)
         try:
             frame: Frame = _read_raft(record)
         except UNREADABLE as error:
-            raise self._fail(f"a RAFT frame that is none: {error}") from None
+            raise self._fail(f"a malformed RAFT frame: {error}") from None
         if frame.group != MANAGEMENT:
-            raise self._fail("a RAFT frame of one group")
+            raise self._fail("a RAFT frame with a group id in its header")
         return frame
 
     def _frame(self, record: memoryview) -> Frame:
@@ -178,5 +177,5 @@ def fields_of(frame: Frame, *kinds: type) -> list[Any]:
         kind is not object and type(field) is not kind
         for field, kind in zip(body, kinds, strict=True)
     ):
-        raise PeerError(f"the peer sent a {frame.kind.name} frame with a body of another shape")
+        raise PeerError(f"the peer sent a malformed {frame.kind.name} frame")
     return body

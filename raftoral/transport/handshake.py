@@ -43,17 +43,17 @@ def objection(
     """
     match hello:
         case _ if version != PROTOCOL_VERSION:
-            return f"it speaks protocol {version}, this node {PROTOCOL_VERSION}"
+            return f"it uses protocol {version}, but this node uses {PROTOCOL_VERSION}"
         case Local(node=0) if is_bulk:
-            return "a node without an id sends no snapshots"
+            return "a node without an id cannot send snapshots"
         case Local(cluster="", node=0) if strangers <= UNIDENTIFIED_MAX:
             return None
         case Local(node=0) if strangers > UNIDENTIFIED_MAX:
-            return "too many strangers at once; try again"
+            return "too many unidentified connections; try again"
         case _ if mine.node == NOBODY:
             return STARTING
         case _ if hello.cluster != mine.cluster:
-            return f"it is of cluster {hello.cluster!r}, this node of {mine.cluster!r}"
+            return f"it belongs to cluster {hello.cluster!r}, but this node belongs to {mine.cluster!r}"
         case Local(node=0):
             return None
         case _ if hello.node == mine.node:
@@ -72,12 +72,12 @@ def identity_mismatch(
     """
     if hello.name != certified:
         return (
-            f"it calls itself {hello.name!r}, but its certificate is that of {certified!r}; "
-            "start it under that name, or issue it its own certificate"
+            f"it is named {hello.name!r}, but its certificate is for {certified!r}; start it under that "
+            "name, or issue it its own certificate"
         )
     if hello.node == NOBODY or known == certified or (is_caller and known is None):
         return None
     return (
-        f"it claims to be node {hello.node}, which is {known!r}, but its certificate is that of "
+        f"it claims to be node {hello.node}, which is {known!r}, but its certificate is for "
         f"{certified!r}; give each node its own data folder and its own certificate"
     )

@@ -94,7 +94,9 @@ class Rpc:
         if not link.send(
             frame_of(Kind.REQUEST, request_id, method, pack_message(body, CALL_BYTES_MAX))
         ):
-            raise Unavailable(f"node {link.peer} takes no more calls just now; try again")
+            raise Unavailable(
+                f"the connection to node {link.peer} is closed or congested; try again"
+            )
         link.flush()
         self._pending[request_id] = (link, response)
         try:
@@ -130,7 +132,7 @@ class Rpc:
         try:
             response.set_result(unpack_message(value))
         except (CorruptionError, TypeError):
-            raise PeerError("the peer sent an answer that holds no value") from None
+            raise PeerError("the peer sent a malformed response") from None
 
     def on_request(self, link: Link, frame: Frame) -> None:
         """Serve a REQUEST frame in a new task, or refuse it immediately."""
@@ -138,12 +140,12 @@ class Rpc:
         try:
             body = unpack_message(data)
         except CorruptionError:
-            raise PeerError("the peer sent a call that holds no value") from None
+            raise PeerError("the peer sent a malformed request") from None
         method = self._methods.get(name)
         if method is None or (link.peer == NOBODY and not method.open_to_strangers):
             self._reply(link, request_id, _no_such_call(name))
         elif len(self._serving) >= CONCURRENT_CALLS_MAX:
-            self._reply(link, request_id, Unavailable("too many calls at once; try again"))
+            self._reply(link, request_id, Unavailable("too many concurrent calls; try again"))
         else:
             task = asyncio.get_running_loop().create_task(
                 self._serve(link, request_id, name, method.handler, body)
@@ -156,7 +158,9 @@ class Rpc:
         for call_link, response in self._pending.values():
             if call_link is link and not response.done():
                 response.set_exception(
-                    ProposalUnknown(f"the connection to node {link.peer} broke before the answer")
+                    ProposalUnknown(
+                        f"the connection to node {link.peer} broke before the response arrived"
+                    )
                 )
 
     async def close(self) -> None:
@@ -177,7 +181,9 @@ class Rpc:
             outcome = error
         except Exception as error:
             log.exception("the handler of %s failed", name)
-            outcome = RaftoralError(f"{name} failed there: {type(error).__name__}; see its log")
+            outcome = RaftoralError(
+                f"{name} failed on the called node: {type(error).__name__}; see its log"
+            )
         self._reply(link, request_id, outcome)
 
     def _reply(self, link: Link, request_id: int, outcome: Value | RaftoralError) -> None:
@@ -202,11 +208,13 @@ def _reply_frame(request_id: int, outcome: Value | RaftoralError) -> Frame:
 
 
 def _no_such_call(method: str) -> UsageError:
-    return UsageError(f"there is no call {method!r:.60} for you here")
+    return UsageError(f"there is no call {method!r:.60} that this caller may use")
 
 
 def _timeout_error(method: str, timeout: float) -> ProposalUnknown:
-    return ProposalUnknown(f"no answer to {method} within {timeout:g} s; it may still take effect")
+    return ProposalUnknown(
+        f"no response to {method} within {timeout:g} s; it may still take effect"
+    )
 
 
 # ------------------------------------------------------------------ encoding errors
@@ -218,7 +226,7 @@ def _error_from_fields(data: bytes) -> RaftoralError:
     try:
         return errors.from_fields(dict(unpack_message(data)))  # type: ignore[arg-type]
     except (CorruptionError, TypeError, ValueError):
-        raise PeerError("the peer sent an error of unknown shape") from None
+        raise PeerError("the peer sent a malformed error") from None
 
 
 def _error_record(error: RaftoralError) -> list[Any]:
@@ -253,4 +261,4 @@ def _error_from_record(record: object) -> RaftoralError:
                 pass
     except CorruptionError:
         pass
-    raise PeerError("the peer sent an error of unknown shape")
+    raise PeerError("the peer sent a malformed error")

@@ -148,7 +148,7 @@ class TcpTransport:
             self._server.close()
         await self.rpc.close()
         for connection in list(self._all):
-            connection.close("this node stops")
+            connection.close("this node is stopping")
 
     @property
     def local(self) -> Local:
@@ -159,7 +159,7 @@ class TcpTransport:
         """Adopt the id and cluster assigned to a joining node, and reconnect."""
         self._local = local
         for connection in list(self._all):
-            connection.close("this node got its id")
+            connection.close("this node was assigned its id")
         self._dial_all()
 
     # -------------------------------------------------------------- frames
@@ -208,7 +208,7 @@ class TcpTransport:
 
     def hang_up(self, node: NodeId) -> None:
         """Close the connection to a silent peer."""
-        self._close_all(node, "it fell silent")
+        self._close_all(node, "it stopped responding")
 
     def _close_all(self, node: NodeId, reason: str) -> None:
         for connections in (self._open, self._bulk_out, self._bulk_in):
@@ -329,14 +329,14 @@ class TcpTransport:
                 await loop.create_connection(lambda: connection, host, port)
                 await connection.handshake_done
         except TimeoutError:
-            connection.close("it did not greet in time")
-            raise Unavailable(f"{address} does not answer; try again") from None
+            connection.close("the handshake timed out")
+            raise Unavailable(f"{address} does not respond; try again") from None
         except OSError as error:
             if node is not None and node not in self._open and _is_refusal(error):
                 self._refusing.add(node)
             raise Unavailable(f"{address} cannot be reached: {error.strerror or error}") from None
         except BaseException:
-            connection.close("the dialler gave up")
+            connection.close("the dial was abandoned")
             raise
         return connection
 
@@ -347,7 +347,9 @@ class TcpTransport:
             return self._tls.dial_host(host)
         name = self.name_of(node)
         if name is None:
-            raise Unavailable(f"which certificate node {node} has is not known here yet")
+            raise Unavailable(
+                f"the name of node {node} is not known here yet, so its certificate cannot be checked"
+            )
         return self._tls.dial_node(name)
 
     def record_refusal(self, peer: NodeId | str, reason: str) -> None:
@@ -402,7 +404,7 @@ class TcpTransport:
             ):
                 connection.close("the other end has dialled as well")
                 return
-            former.close("the peer connected anew")
+            former.close("the peer reconnected")
         connections[connection.peer] = connection
         self.refusals.pop(connection.peer, None)
         self._logged = {(peer, reason) for peer, reason in self._logged if peer != connection.peer}
@@ -418,7 +420,7 @@ class TcpTransport:
         close_in_forks(connection.fileno)
         self._readable.register(connection.fileno, select.POLLIN)
         if self._closed:
-            return "this node stops"
+            return "this node is stopping"
         # Only accepted connections count, so that a flood of them cannot stop this node from dialling.
         if (
             connection.has_dialled

@@ -30,7 +30,7 @@ def socket_of(data: str | Path) -> Path:
     The socket is in the folder itself, unless that path would be too long. It is then in a private temporary
     folder. Raises `UsageError` if that folder is not private.
     """
-    require_unix("connecting by a data folder")
+    require_unix("connecting through a data folder")
     path = Path(data).resolve() / NAME
     if len(os.fsencode(path)) <= PATH_BYTES_MAX:
         return path

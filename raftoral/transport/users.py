@@ -71,7 +71,8 @@ def is_supported() -> bool:
         if user_of(client.getsockname(), client.getpeername()) == os.geteuid():
             return True
     log.warning(
-        "this system does not say who connects, so all users of this machine can use the node"
+        "this system does not report which user owns a connection, so all users of this machine can "
+        "use the node"
     )
     return False
 

@@ -66,7 +66,7 @@ def test_without_a_majority_requests_fail_soon_and_say_who_is_missing() -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         patience = QUORUM_LOSS_TIMEOUTS * cluster.config.election_seconds
-        missing = f"nodes {min(one.id, two.id)} and {max(one.id, two.id)} do not answer"
+        missing = f"nodes {min(one.id, two.id)} and {max(one.id, two.id)} do not respond"
         for _ in range(2):
             asked = [
                 leader.host.propose(G1, b"c", 60),
@@ -326,7 +326,7 @@ def test_a_lost_answer_is_unknown_at_once() -> None:
         call = asyncio.ensure_future(one.host.propose(G1, b"c", 60))
         await until(lambda: leader.commands() == [b"c"])
         cluster.network.cut(leader.id, one.id)
-        with pytest.raises(ProposalUnknown, match="lost before it answered"):
+        with pytest.raises(ProposalUnknown, match="lost before it responded"):
             await call
         assert one.clock.monotonic() - started < 5
 
@@ -569,7 +569,7 @@ def test_groups_begin_behind_index_one() -> None:
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         conf = ConfState(voters=(NodeId(1),))
-        with pytest.raises(UsageError, match="index 1"):
+        with pytest.raises(UsageError, match=r"bootstrap index .* at least 1"):
             node.host.add_group(G1, Toy(), bootstrap=SnapshotMeta(Index(0), Term(0), conf))
         node.add(G1, voters=(1,))
         with pytest.raises(UsageError, match="already"):
@@ -1069,7 +1069,7 @@ def test_a_node_whose_entries_the_cluster_has_lost_stops() -> None:
         keeper.add(G1)
         await until(lambda: bool(keeper.failures))
         assert isinstance(keeper.failures[0], CorruptionError)
-        assert "went on without entries that it had acknowledged" in str(keeper.failures[0])
+        assert "has lost entries that it had acknowledged" in str(keeper.failures[0])
 
     run(test)
 

@@ -312,7 +312,7 @@ def test_who_waits_for_an_entry_that_a_snapshot_jumps_over_learns_so() -> None:
         await until(lambda: leader.host.view(G1).first > 30)
         assert not call.done()
         cluster.network.loses = lambda _sender, _to, _frame: False
-        with pytest.raises(ProposalUnknown, match="a snapshot took the place"):
+        with pytest.raises(ProposalUnknown, match="replaced by a snapshot"):
             await asyncio.wait_for(call, 10)
         assert one.commands() == leader.commands()
         assert one.commands().count(b"mine") == 1

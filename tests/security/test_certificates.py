@@ -161,7 +161,7 @@ def test_an_authority_that_cannot_issue(authority: Authority, tmp_path: Path) ->
     with pytest.raises(UsageError, match="do not belong together"):
         issue(authority.folder, "n1", [], NOW)
     (authority.folder / "ca.key").write_text("no key")
-    with pytest.raises(UsageError, match="holds no private key"):
+    with pytest.raises(UsageError, match="is not a private key"):
         issue(authority.folder, "n1", [], NOW)
 
 
@@ -184,7 +184,7 @@ def test_files_that_a_node_cannot_start_with(authority: Authority, tmp_path: Pat
         Tls(authority.files("old", at=LONG_AGO), NOW)
     with pytest.raises(UsageError, match="exactly one node"):
         Tls(TlsFiles(one.ca, one.ca, one.key), NOW)
-    with pytest.raises(UsageError, match="the key to it"):
+    with pytest.raises(UsageError, match="a certificate and its private key"):
         Tls(TlsFiles(one.ca, one.cert, two.key), NOW)
     with pytest.raises(UsageError, match="holds no certificate"):
         Tls(TlsFiles(one.key, one.cert, one.key), NOW)

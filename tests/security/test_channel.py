@@ -79,19 +79,19 @@ def test_a_host_is_reached_by_any_of_its_names(certificates: Certificates, host:
     assert talk(certificates.one.dial_host(host), certificates.two.accept()) == ("", "")
 
 
-NO_CERTIFICATE = "it shows no certificate; start it with --tls"
-REFUSED_NAME = "that names another node or host"
+NO_CERTIFICATE = "it presented no certificate; start it with --tls"
+REFUSED_NAME = "which names another node or host"
 
 
 @pytest.mark.parametrize(
     ("dialler", "listener", "told", "tells"),
     [
-        ("one>n1", "two", "not that of 'n1'", REFUSED_NAME),
+        ("one>n1", "two", "is not for 'n1'", REFUSED_NAME),
         ("one>n3", "expired", "expired; issue it a new one", "as expired; issue a new one"),
         ("expired>n2", "two", "as expired; issue a new one", "expired; issue it a new one"),
         ("early>n2", "two", "is not valid yet", "not valid yet; compare the clocks"),
-        ("one>n2", "foreign", "is of another CA", "of another CA than its own"),
-        ("foreign>n1", "one", "is of another CA", "of another CA than its own"),
+        ("one>n2", "foreign", "its certificate is from another CA", "which is from another CA"),
+        ("foreign>n1", "one", "its certificate is from another CA", "which is from another CA"),
         ("one@10.0.0.3", "two", "again with --host 10.0.0.3", REFUSED_NAME),
         ("one@elsewhere", "two", "again with --host elsewhere", REFUSED_NAME),
         ("one@n2.example", "two", "again with --host", REFUSED_NAME),
@@ -119,7 +119,7 @@ def test_who_has_no_certificate_is_told_on_the_first_read(certificates: Certific
     failed, far_failed = talk(bare, listener)
     assert bare.secured
     assert not listener.secured
-    assert "it wants a certificate from this node" in failed
+    assert "it requires a certificate, and this node" in failed
     assert NO_CERTIFICATE in far_failed
 
 

@@ -169,7 +169,7 @@ def test_who_cannot_join_is_told_at_once(tmp_path: Path) -> None:
     async def test(site: Site) -> None:
         first = await site.start(site.node("alpha", first=True))
         other = Authority.create(tmp_path / "other").files("beta")
-        with pytest.raises(UsageError, match=r"cannot join: .* of another CA"):
+        with pytest.raises(UsageError, match=r"cannot join: .* from another CA"):
             await site.node("beta", tls=other).start()
         plain = NodeConfig(listen=f"127.0.0.1:{free_port()}", join=(site.first,))
         with pytest.raises(UsageError, match=r"cannot join: .* start both with --tls"):

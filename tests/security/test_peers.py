@@ -226,10 +226,10 @@ def test_an_id_that_stays_unknown_is_refused(
 @pytest.mark.parametrize(
     ("claims", "calls_itself", "reason"),
     [
-        (2, "n3", "it claims to be node 2, which is 'n2', but its certificate is that of 'n3'"),
-        (2, "n2", "it calls itself 'n2', but its certificate is that of 'n3'"),
-        (3, "n2", "it calls itself 'n2', but its certificate is that of 'n3'"),
-        (0, "n2", "it calls itself 'n2', but its certificate is that of 'n3'"),
+        (2, "n3", "it claims to be node 2, which is 'n2', but its certificate is for 'n3'"),
+        (2, "n2", "it is named 'n2', but its certificate is for 'n3'"),
+        (3, "n2", "it is named 'n2', but its certificate is for 'n3'"),
+        (0, "n2", "it is named 'n2', but its certificate is for 'n3'"),
     ],
 )
 def test_a_valid_peer_cannot_speak_as_another(
@@ -262,7 +262,7 @@ def test_a_valid_peer_cannot_answer_as_another(authority: Authority) -> None:
         two = await wire.node(2)
         introduce(two, thief)
         await until(lambda: two.reasons and thief.reasons)
-        assert "the certificate there is not that of 'n1'" in two.reasons
+        assert "its certificate is not for 'n1'" in two.reasons
         assert "names another node or host" in thief.reasons
         assert two.ups == thief.ups == []
 
@@ -275,7 +275,7 @@ def test_a_node_that_lies_about_its_name_is_not_taken_for_a_seed(authority: Auth
     async def test(wire: Wire) -> None:
         thief = await wire.add(Peer(1, wire.authority.tls("n3"), "n1"))
         joiner = await wire.add(Peer(0, wire.authority.tls("n9"), "n9"))
-        with pytest.raises(PeerError, match="it calls itself 'n1', but its certificate"):
+        with pytest.raises(PeerError, match="it is named 'n1', but its certificate"):
             await joiner.transport.call(thief.transport.address, "join", None, 2)
 
     on(authority, test)
@@ -296,7 +296,7 @@ def test_a_seed_is_the_host_that_was_dialled(authority: Authority) -> None:
 @pytest.mark.parametrize(
     ("sort", "dialler_says", "listener_says"),
     [
-        ("foreign", "certificate is of another CA", "which is of another CA than its own"),
+        ("foreign", "certificate is from another CA", "which is from another CA"),
         ("expired", "refuses this node's certificate as expired", "has expired; issue it a new"),
         ("plain", "the dialling one does not; start both", "the dialling one does not; start both"),
     ],
@@ -374,7 +374,7 @@ def test_a_client_without_a_certificate_is_let_down_at_its_first_read(
         with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
             await reader.read()
         writer.transport.abort()
-        assert "it shows no certificate" in one.reasons
+        assert "it presented no certificate" in one.reasons
         assert one.ups == []
 
     on(authority, test)
@@ -397,7 +397,7 @@ def test_a_node_that_goes_on_before_it_is_let_in_is_cut_off(authority: Authority
         writer.write(hello + encode(frame_of(Kind.BEAT, 1)))
         assert await reader.read() == b""
         writer.close()
-        assert "before it was let in" in one.reasons
+        assert "before the handshake finished" in one.reasons
         assert one.frames == []
 
     on(authority, test)

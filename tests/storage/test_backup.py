@@ -49,5 +49,5 @@ def test_any_damage_is_noticed() -> None:
             whole[:place] + bytes([whole[place] ^ 1 << chance.randrange(8)]) + whole[place + 1 :]
         )
     for data in damaged:
-        with pytest.raises((CorruptionError, UsageError), match=r"backup x|x is no backup"):
+        with pytest.raises((CorruptionError, UsageError), match=r"backup x|x is not a backup"):
             read(data)

@@ -66,5 +66,5 @@ def test_the_room_of_a_folder_is_that_of_its_disk(tmp_path: Path) -> None:
     assert 0 < room.free <= room.size
     assert DiskSpace().level is A
     assert (in_words(812_345_678), in_words(1_540_000_000)) == ("812 MB", "1.5 GB")
-    with pytest.raises(StorageFailed, match="cannot see how much room"):
+    with pytest.raises(StorageFailed, match="cannot read the free disk space"):
         room_of(str(tmp_path / "gone"))

@@ -81,9 +81,9 @@ def test_the_first_failure_is_the_last_write() -> None:
     with pytest.raises(StorageFailed, match="no space left"):
         advance(store, 2, sync=True)
     disk.crash()
-    with pytest.raises(StorageFailed, match=r"takes nothing more.*no space left"):
+    with pytest.raises(StorageFailed, match=r"accepts no more writes.*no space left"):
         store.flush(sync=False)
-    with pytest.raises(StorageFailed, match=r"takes nothing more.*no space left"):
+    with pytest.raises(StorageFailed, match=r"accepts no more writes.*no space left"):
         store.drop(G)
     store.close()
     assert MemoryNodeStore(disk).group(G).last_index() == 1

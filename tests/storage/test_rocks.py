@@ -334,7 +334,7 @@ def test_a_missing_or_damaged_mark_is_refused(tmp_path: Path) -> None:
     mark.write_bytes(bytes([good[0] ^ 1]) + good[1:])
     assert state(path) == 1  # one place is enough
     mark.write_bytes(b"\xff" * len(good))
-    with pytest.raises(CorruptionError, match="`synced` is not what was written"):
+    with pytest.raises(CorruptionError, match="`synced` is corrupt"):
         RocksNodeStore(path)
     mark.unlink()
     with pytest.raises(CorruptionError, match="`synced` is missing"):
@@ -593,7 +593,7 @@ def acknowledged_are_there(done: subprocess.CompletedProcess[str], path: Path) -
     assert done.returncode == 3, done.stderr
     first, second = done.stderr.strip().splitlines()
     assert first.startswith("cannot write to")
-    assert "takes nothing more" in second
+    assert "accepts no more writes" in second
     acknowledged = [int(line) for line in done.stdout.split()]
     assert len(acknowledged) > 5
     store = RocksNodeStore(path)

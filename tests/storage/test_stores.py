@@ -206,7 +206,7 @@ def test_compaction_stops_at_what_is_applied(bench: Bench) -> None:
     group.append(entries(1, 9))
     group.set_applied(Index(5))
     group.stage()
-    with pytest.raises(UsageError, match="stands at 5"):
+    with pytest.raises(UsageError, match="applied index is 5"):
         group.compact(Index(6))
     group.compact(Index(5))
     group.compact(Index(2))
@@ -312,7 +312,7 @@ def test_bootstrap_begins_the_log_behind_the_first_state(bench: Bench) -> None:
     group = bench.open().group(G)
     assert (group.first_index(), group.last_index(), group.applied) == (6, 5, 5)
     assert group.initial_state() == (HardState(Term(1), NodeId(0), Index(5)), CONF)
-    with pytest.raises(UsageError, match="has begun"):
+    with pytest.raises(UsageError, match="is already initialized"):
         group.bootstrap(SnapshotMeta(Index(5), Term(1), CONF))
 
 
@@ -756,7 +756,7 @@ def test_a_damaged_state_is_refused(bench: Bench, letter: bytes) -> None:
     disk.write(batch, sync=True)
     disk.close()
     store = bench.open()
-    with pytest.raises(CorruptionError, match=r"group 7, .* is not what was written"):
+    with pytest.raises(CorruptionError, match=r"group 7, .* is corrupt"):
         store.group(G)
 
 

@@ -96,7 +96,7 @@ def test_oversize_is_refused_from_the_header_alone() -> None:
     """A frame above the bound is refused before any of its bytes is kept."""
     decoder = Decoder()
     decoder.receive(struct.pack(">II", FRAME_BYTES_MAX + 1, 0))
-    with pytest.raises(PeerError, match="is the most"):
+    with pytest.raises(PeerError, match="the limit is"):
         decoder.next_frame()
 
 

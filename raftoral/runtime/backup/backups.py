@@ -134,7 +134,7 @@ class Backups:
             raise
         except (GeneratorExit, asyncio.CancelledError):
             if backup.cuts:
-                log.warning("a backup ended after %d bytes: its reader has left", size)
+                log.warning("a backup ended after %d bytes: its reader disconnected", size)
             raise
         finally:
             renewing.cancel()
@@ -260,7 +260,7 @@ class Backups:
         export = self._host.groups[gid].store.export()
         if (export.meta.index, export.meta.term) != (index, term):
             export.close()
-            raise Unavailable(f"group {group} went on")
+            raise Unavailable(f"group {group} committed further entries")
         name = self._unique()
         self._states[name] = _Export(export, iter(export), now())
         return name

@@ -66,7 +66,7 @@ def make_folder(
 def check_free(folder: Path) -> None:
     """Raise `UsageError` unless ``folder`` is missing or an empty folder."""
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise UsageError(f"there is something in {folder} already; choose a new folder")
+        raise UsageError(f"{folder} already exists and is not an empty folder; choose a new folder")
 
 
 def _fill(
@@ -80,7 +80,9 @@ def _fill(
         for place, chunks in groups:
             _import_group(store, place, chunks)
         if MANAGEMENT not in store.groups():
-            raise UsageError("group 0 is missing, which knows the workflows and the groups")
+            raise UsageError(
+                "group 0 is missing, which holds the workflow definitions and the list of groups"
+            )
         _mark_restored(store, complete)
         cluster = os.urandom(8).hex()
         group_zero = store.group(MANAGEMENT)

@@ -96,11 +96,11 @@ class Recovery:
         store = self._stack.enter_context(closing(RocksNodeStore(folder)))
         identity = store.identity()
         if identity is None or store.is_retired:
-            raise UsageError(f"the node of {folder} is in no cluster")
+            raise UsageError(f"the node of {folder} does not belong to a cluster")
         for other, other_store in self._stores.items():
             other_identity = other_store.identity()
             if other_identity is not None and other_identity.cluster != identity.cluster:
-                raise UsageError(f"{folder} and {other} are of different clusters")
+                raise UsageError(f"{folder} and {other} belong to different clusters")
         self._stores[folder] = store
 
     def _compare(self) -> list[Found]:
@@ -111,7 +111,9 @@ class Recovery:
                 if last := store.last_index():
                     copies.setdefault(group, []).append((store.term(last), last, folder))
         if MANAGEMENT not in copies:
-            raise UsageError("none of these folders has group 0, which knows the workflows")
+            raise UsageError(
+                "none of these folders has group 0, which holds the workflow definitions"
+            )
         group_zero = self._load_best_copy(MANAGEMENT, copies[MANAGEMENT])
         groups = sorted(management.groups(self._states[MANAGEMENT]))
         return [

@@ -90,11 +90,11 @@ class Access:
         found = tokens.find(self._routing.topology, token_id)
         if found is None or not compare_digest(found.digest.encode(), digest.encode()):
             raise Unauthenticated(
-                "this cluster does not know the token; `raftoral tokens create` makes one"
+                "the token is unknown to this cluster; create one with `raftoral tokens create`"
             )
         if (view := self._view(found)).state != "valid":
             raise Unauthenticated(
-                f"token {view.id} is {view.state}; `raftoral tokens create` makes a new one"
+                f"token {view.id} is {view.state}; create a new one with `raftoral tokens create`"
             )
         now = self._loop.time()
         valid_for = min(
@@ -119,7 +119,7 @@ class Access:
         await self._require_recent(CUT_OFF_S)
         if serial in tokens.revoked_certificates(self._routing.topology):
             raise Unauthenticated(
-                f"certificate {serial} is revoked; `raftoral certs issue` makes a new one"
+                f"certificate {serial} is revoked; issue a new one with `raftoral certs issue`"
             )
 
     def _view(self, token: tokens.Token) -> TokenView:
@@ -133,8 +133,8 @@ class Access:
     async def _require_recent(self, seconds: float) -> None:
         if self._loop.time() - self._confirmed_at >= seconds and not await self._confirm():
             raise Unavailable(
-                "this node is cut off from its cluster, so it cannot check who asks; use another node, or the Unix "
-                "socket in its data folder"
+                "this node is cut off from its cluster, so it cannot authenticate requests; use another "
+                "node, or the Unix socket in its data folder"
             )
 
     async def _confirm(self) -> bool:

@@ -127,12 +127,12 @@ class RollbackDetector:
         if index > last_at_start:
             mismatch = f"its log ended at {last_at_start}"
         elif index >= store.first_index() - 1 and store.term(index) != term:
-            mismatch = "its log has another one there"
+            mismatch = "its log has a different entry at that index"
         else:
             return
         self._proof = CorruptionError(
-            f"the data folder of this node is an older copy: node {peer} knows that this node had stored "
-            f"entry {index} of group {group}, but {mismatch}. The node stops, since it could let the cluster "
-            f"forget what was promised. Remove it with `raftoral nodes remove {self._routing.node}`, and "
-            "start it with --join and an empty --data folder"
+            f"the data folder of this node is an older copy: node {peer} recorded that this node had "
+            f"stored entry {index} of group {group}, but {mismatch}. The node is stopping, since it could "
+            "make the cluster lose acknowledged entries. Remove it with `raftoral nodes remove "
+            f"{self._routing.node}`, and start it with --join and an empty --data folder"
         )

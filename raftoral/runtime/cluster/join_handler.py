@@ -55,18 +55,20 @@ class JoinHandler:
             ]:
                 pass
             case _:
-                raise UsageError("a joining node tells its nonce, name, address and HTTP address")
+                raise UsageError(
+                    "a join request must contain a nonce, a name, an address and an HTTP address"
+                )
         cluster_format = management.cluster_format(host.groups[MANAGEMENT].state)
         if newest_format < cluster_format:
             raise UsageError(
-                f"the cluster uses what release {RELEASES[cluster_format]} brought, and this node runs an older one; "
-                "install the release of the other nodes"
+                f"the cluster uses the format of release {RELEASES[cluster_format]}, and this node runs an "
+                "older release; install the release of the other nodes"
             )
         certified = CERTIFIED.get()
         if certified and name != certified:
             raise UsageError(
-                f"this node would join as {name!r}, but its certificate is that of {certified!r}; "
-                "it can only join under that name"
+                f"this node would join as {name!r}, but its certificate is for {certified!r}; it can only "
+                "join under that name"
             )
         replaces = await self._silent_namesake(host, name, address)
         command = AddNode(nonce, name, address, http, replaces, in_memory=in_memory).encode()
@@ -78,8 +80,8 @@ class JoinHandler:
         new = next(each for each in present if each.id == result[1])
         if certified and new.name != certified:
             raise UsageError(
-                f"the data folder of this node joined as {new.name!r} before, but its certificate is "
-                f"that of {certified!r}; start it with that one's, or with an empty folder"
+                f"the data folder of this node joined as {new.name!r} before, but its certificate is for "
+                f"{certified!r}; start it with the certificate for {new.name!r}, or with an empty folder"
             )
         peers: list[Value] = [[each.id, each.address, each.name] for each in present]
         return [self._transport.local.cluster, new.id, new.name, peers]

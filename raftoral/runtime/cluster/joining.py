@@ -133,7 +133,7 @@ def _is_founder(
     seeds: Seeds, responses: Mapping[str, SeedInfo | RaftoralError], config: NodeConfig
 ) -> bool:
     """Update this node's promise from the seeds' responses, and return whether it should bootstrap now."""
-    assert seeds.me is not None, "asked only of who may found"
+    assert seeds.me is not None, "only called for a node that may bootstrap"
     assert config.expect is not None
     announcements = [
         Newcomer(each.address, each.promised)
@@ -154,16 +154,18 @@ def _waiting_reason(seeds: Seeds, problems: Mapping[str, RaftoralError], config:
     errors = "; ".join(map(str, problems.values()))
     if seeds.me is None:
         return (
-            f"no node of the cluster answers ({errors or 'the nodes of --join have none'}). Check the "
-            "addresses and start one; to found a cluster, start its first node without --join, or all "
-            "of them with --expect"
+            f"no node of the cluster responds ({errors or 'the nodes of --join have no cluster'}). Check "
+            "the addresses and start one; to bootstrap a cluster, start its first node without --join, "
+            "or all of them with --expect"
         )
     addresses = {config.reachable_at, *(each.address for each in seeds.recent_newcomers())}
     promise_note = (
-        f"; this one waits for {seeds.me.promised} to found it" if seeds.me.promised else ""
+        f"; this node is waiting for {seeds.me.promised} to bootstrap it"
+        if seeds.me.promised
+        else ""
     )
     return (
-        f"no cluster is there yet, and {config.expect} nodes are to found it; heard so far: "
+        f"there is no cluster yet, and {config.expect} nodes are needed to bootstrap it; seen so far: "
         f"{', '.join(sorted(addresses))}{promise_note}" + (f" ({errors})" if errors else "")
     )
 
@@ -173,9 +175,9 @@ async def check_same_cluster(identity: Identity, seeds: Seeds, config: NodeConfi
     for seed, response in (await seeds.ask()).items():
         if isinstance(response, SeedInfo) and response.cluster not in ("", identity.cluster):
             raise UsageError(
-                f"the data folder {config.data} belongs to cluster {identity.cluster}, but {seed} "
-                f"is in cluster {response.cluster}. Start without --join to go on in the old cluster, or "
-                "with an empty --data folder to join the other"
+                f"the data folder {config.data} belongs to cluster {identity.cluster}, but {seed} is in "
+                f"cluster {response.cluster}. Start without --join to stay in the old cluster, or with an "
+                "empty --data folder to join the other"
             )
 
 

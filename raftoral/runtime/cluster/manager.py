@@ -332,7 +332,7 @@ class Manager:
                 owns = any(runs.owned_ids(reader, node))
                 if is_up and owns and node in eligible:
                     log.warning(
-                        "group %d: node %d does not answer; other nodes take over its runs",
+                        "group %d: node %d does not respond; other nodes take over its runs",
                         group,
                         node,
                     )

@@ -331,7 +331,7 @@ class Members:
             after = management.after_removal(topology, node, responding)
             if all(len(after[group]) >= len(members) for group, members in before.items()):
                 log.warning(
-                    "node %d did not answer for %.0f s: removing it from the cluster", node, limit
+                    "node %d did not respond for %.0f s: removing it from the cluster", node, limit
                 )
                 self._tasks.propose(MANAGEMENT, "lost", RemoveNode(node, responding).encode())
                 return

@@ -60,7 +60,7 @@ class Names:
             try:
                 response = await self._transport.call(peer, METHOD, None, CALL_TIMEOUT_S)
             except RaftoralError as error:
-                log.debug("node %d does not tell the names: %s", peer, error)
+                log.debug("cannot fetch the node names from node %d: %s", peer, error)
                 continue
             self._learned |= {
                 NodeId(each): name for each, name in cast("list[list[Any]]", response)

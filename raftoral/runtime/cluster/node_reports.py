@@ -127,8 +127,8 @@ class NodeReports:
                 if self._disk_space(node).level >= Level.FULL
             ]
             raise DiskFull(
-                f"group {group} takes no new work, since disks are almost full: {', '.join(full)}. Free some "
-                "space there, then try again; running work goes on"
+                f"group {group} accepts no new work, since disks are almost full: {', '.join(full)}. Free "
+                "some space there, then try again; running work continues"
             )
 
     # -------------------------------------------------------------- between nodes
@@ -154,7 +154,7 @@ class NodeReports:
                 self.known[node] = Condition(DiskSpace(free, size), certificate, authority, stops)
                 self._update_levels()
             case _:
-                raise UsageError("the condition of a node is numbers")
+                raise UsageError("malformed node report")
 
     # -------------------------------------------------------------- full disks
     def _update_levels(self) -> None:
@@ -199,8 +199,9 @@ class NodeReports:
             handed_over = [self._host.step_aside(group) for group in self._host.groups]
             if not any(handed_over) or self._hand_overs > HAND_OVERS_MAX:
                 self._stop_error = StorageFailed(
-                    f"the disk of this node has only {in_words(own.room.free)} left, so it makes way for the nodes "
-                    "with more room. Free some space, or make the disk larger, and start the node again"
+                    f"the disk of this node has only {in_words(own.room.free)} left, so the node is stopping and "
+                    "leaves its work to nodes with more space. Free some space, or make the disk larger, and "
+                    "start the node again"
                 )
         finally:
             self._is_stepping_aside = False

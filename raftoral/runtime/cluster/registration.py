@@ -78,7 +78,9 @@ async def until_copied(host: Host, expect: int, report_waiting: Callable[[str], 
             MANAGEMENT: management.management_voters(group_zero.state),
         }
         if present < expect:
-            report_waiting(f"the cluster is being founded: {present} of {expect} nodes are in it")
+            report_waiting(
+                f"the cluster is being bootstrapped: {present} of {expect} nodes have joined"
+            )
         elif all(
             len(local.raw.conf.voters) >= min(copies, len(desired[group]))
             for group, local in host.groups.items()

@@ -110,7 +110,7 @@ class Releases:
             elif current < wanted and (
                 release is None or (responding is not None and node.id not in responding)
             ):
-                todo.append(f"{label} does not answer: start it, or remove it from the cluster")
+                todo.append(f"{label} does not respond: start it, or remove it from the cluster")
         if todo or current == wanted:
             return "; ".join(todo)
         return (

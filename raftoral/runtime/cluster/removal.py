@@ -94,10 +94,10 @@ def check_quorums(
         silent = sorted(set(voters) - set(reachable))
         if placement is not None and node in placement[1] and 2 * len(silent) >= len(voters):
             raise UsageError(
-                f"node {node} cannot leave group {group} now: of its voters {_join_ids(voters)}, "
-                f"{_join_ids(silent)} do not answer, which is too many to decide anything. Start enough of "
-                "them that a majority runs, then try again. If their data is lost for ever, see `raftoral "
-                "recover --help`"
+                f"node {node} cannot leave group {group} now, because the group has no majority: of its "
+                f"voters {_join_ids(voters)}, {_join_ids(silent)} do not respond. Start enough of them to "
+                "form a majority, then try again. If their data is permanently lost, see `raftoral recover "
+                "--help`"
             )
     if node not in management.staying(topology):
         return  # It is already leaving, so the rest was checked by the first request.
@@ -109,7 +109,7 @@ def check_quorums(
         if remaining and 2 * len(silent) >= len(remaining):
             raise UsageError(
                 f"without node {node}, group {group} would be nodes {_join_ids(remaining)}, of which "
-                f"{_join_ids(silent)} do not answer: too few to decide anything. Start them, or remove "
+                f"{_join_ids(silent)} do not respond, so it would have no majority. Start them, or remove "
                 "them first"
             )
 
@@ -118,10 +118,10 @@ def _no_quorum_message(voters: Collection[NodeId], reachable: Collection[NodeId]
     """Explain why group 0 cannot commit, and what to do about it."""
     silent = sorted(set(voters) - set(reachable))
     if 2 * len(silent) < len(voters):
-        return "group 0 has no leader just now; try again"
+        return "group 0 currently has no leader; try again"
     return (
-        f"group 0 cannot decide: of its voters {_join_ids(voters)}, {_join_ids(silent)} do not answer. "
-        "Start enough of them that a majority runs, then try again"
+        f"group 0 has no majority: of its voters {_join_ids(voters)}, {_join_ids(silent)} do not "
+        "respond. Start enough of them to form a majority, then try again"
     )
 
 

@@ -74,7 +74,7 @@ class Seeds:
                 case [str(cluster), int(node), str(at), str(promised)]:
                     return SeedInfo(cluster, node, at, promised)
                 case _:
-                    return PeerError(f"{address} says nothing that a node would say")
+                    return PeerError(f"{address} sent a malformed response")
         except RaftoralError as error:
             return error
 

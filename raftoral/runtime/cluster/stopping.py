@@ -47,14 +47,14 @@ async def wind_down(
     """
     manager.stops = True
     if count := len(_in_flight(executors)):
-        log.info("this node stops; %d activities have %g s to end", count, grace_s)
+        log.info("this node is stopping; %d activities have %g s to finish", count, grace_s)
     await _poll_until(lambda: _drain_executors(manager, executors), grace_s)
     overdue = _in_flight(executors)
     for attempt in overdue:
         context = attempt.context
         log.warning(
-            "run %s, step %s: %s did not end within %g s and is interrupted, since this node stops; the step "
-            "will be attempted again",
+            "run %s, step %s: %s did not finish within %g s and is interrupted, since this node is "
+            "stopping; the step will be attempted again",
             context.run_id,
             context.path,
             attempt.effect.call.activity,

@@ -169,7 +169,7 @@ def test_a_node_with_a_full_disk_makes_way_for_others_with_room(
         async with asyncio.timeout(20):
             failure = await full.failed()
         assert isinstance(failure, StorageFailed)
-        assert "makes way for the nodes with more room" in str(failure)
+        assert "leaves its work to nodes with more space" in str(failure)
         await full.stop()
         assert await rest[0].run("steps", id="meanwhile") == 2
         disks.clear()

@@ -217,7 +217,7 @@ def test_the_log_names_a_silent_member_only_if_it_has_runs(
     virtual.run(story(0))
     assert caplog.messages == []
     virtual.run(story(30))
-    assert caplog.messages == ["group 1: node 3 does not answer; other nodes take over its runs"]
+    assert caplog.messages == ["group 1: node 3 does not respond; other nodes take over its runs"]
 
 
 def test_old_runs_are_removed_until_few_are_left() -> None:

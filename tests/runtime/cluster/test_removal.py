@@ -30,7 +30,8 @@ def test_no_node_is_removed_from_a_group_that_can_decide_nothing() -> None:
         with pytest.raises(UsageError) as refused:
             ask(3, 1, 4, 5, 6)
         assert str(refused.value).startswith(
-            "node 3 cannot leave group 1 now: of its voters 1 and 2 and 3, 2 and 3 do not answer"
+            "node 3 cannot leave group 1 now, because the group has no majority: "
+            "of its voters 1 and 2 and 3, 2 and 3 do not respond"
         )
         zero.remove(3, 1, 4, 5, 6)  # Asked again, while it is leaving.
     assert management.leaving(zero.state) == [3]

@@ -186,7 +186,7 @@ def test_a_stopped_cluster_starts_one_by_one(tmp_path: Path) -> None:
         starting = asyncio.create_task(alone.start())
         await _until_waits(alone, f"missing: node 2 (node-2, last at {addresses[1]})")
         began = time.monotonic()
-        with pytest.raises(NoMajority, match="node 2 does not answer"):
+        with pytest.raises(NoMajority, match="node 2 does not respond"):
             await alone.start_run(doubled, [1], id="new")
         assert (await alone.show("r")).result == 42
         view = await alone.show("l")
