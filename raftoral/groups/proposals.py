@@ -1,11 +1,12 @@
-"""Who waits for which entry, here and across nodes.
+"""Track proposals from submission to outcome, both locally and when forwarded to a leader.
 
-Owns proposals from the call until their outcome. Never appends to a log. The rules it keeps: every
-proposal ends once: with the machine's answer, with an error that says it is not in the log
-(`NotLeader`, `ProposalDropped`), or with `ProposalUnknown`; and it is never called safe to repeat
-once it may have reached a log.
+Invariants:
 
-An entry is identified by (index, term): another term at that index means that it never commits.
+- Every proposal has exactly one outcome: the state machine's result, an error that guarantees that it is in no
+  log (`NotLeader`, `ProposalDropped`), or `ProposalUnknown`.
+- A proposal that may still commit is never reported as safe to retry.
+
+An entry is identified by (index, term). If another term commits at that index, the entry never will.
 """
 
 from __future__ import annotations
@@ -34,119 +35,121 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
 
 COMMAND_BYTES_MAX: Final = 512 * 1024
-"""Largest command; a frame takes it with its stamp and a message around it."""
+"""The largest command. It fits in one frame along with its timestamp and the enclosing message."""
 
 _FRAME_PAYLOAD: Final = 512 * 1024
 _DROPPED: Final = b""
 _TOO_LARGE: Final = b"\xc0"
 
 
-class Waiting(Protocol):
-    """Somebody who waits for the outcome of an entry."""
+class Waiter(Protocol):
+    """A recipient of the outcome of a log entry."""
 
     def resolve(self, result: Result) -> None:
-        """Tell the machine's answer."""
+        """Deliver the state machine's result."""
         ...
 
     def fail(self, error: RaftoralError) -> None:
-        """Tell why there is none."""
+        """Deliver an error instead of a result."""
         ...
 
 
 class Proposal:
-    """A command of this process on its way into a log; ``tell`` gets its outcome, once.
+    """A command proposed by this process. ``on_result`` is called exactly once, with its outcome.
 
-    For ``quiet`` see `raftoral.raft.node.RawNode.propose`.
+    For ``quiet``, see `raftoral.raft.node.RawNode.propose`.
     """
 
-    __slots__ = ("_tell", "deadline", "kind", "payload", "quiet")
+    __slots__ = ("_on_result", "deadline", "kind", "payload", "quiet")
 
     def __init__(
         self,
         kind: EntryKind,
         payload: bytes,
         deadline: float,
-        tell: Callable[[Result | RaftoralError], None],
+        on_result: Callable[[Result | RaftoralError], None],
         quiet: bool = False,
     ) -> None:
         self.quiet = quiet
         self.kind = kind
         self.payload = payload
         self.deadline = deadline
-        self._tell = tell
+        self._on_result = on_result
 
     def resolve(self, result: Result) -> None:
-        """Tell the machine's answer."""
-        self._tell(result)
+        """Deliver the state machine's result."""
+        self._on_result(result)
 
     def fail(self, error: RaftoralError) -> None:
-        """Tell why there is none."""
-        self._tell(error)
+        """Deliver an error instead of a result."""
+        self._on_result(error)
 
 
 def telling(outcome: asyncio.Future[Result]) -> Callable[[Result | RaftoralError], None]:
-    """Return who tells the caller that awaits ``outcome``, if it still does."""
+    """Return a callback that completes the future ``outcome``, unless it is already done."""
 
-    def tell(answer: Result | RaftoralError) -> None:
+    def on_result(result: Result | RaftoralError) -> None:
         if outcome.done():
             return
-        if isinstance(answer, RaftoralError):
-            outcome.set_exception(answer)
+        if isinstance(result, RaftoralError):
+            outcome.set_exception(result)
         else:
-            outcome.set_result(answer)
+            outcome.set_result(result)
 
-    return tell
+    return on_result
 
 
-# ------------------------------------------------------------------ in the own log
+# ------------------------------------------------------------------ entries in the local log
 class Waiters:
-    """Who waits for which entry of one group's own log."""
+    """The waiters for entries of one group's local log, by index."""
 
     def __init__(self) -> None:
-        self._by_index: dict[Index, tuple[Term, Waiting]] = {}
+        self._by_index: dict[Index, tuple[Term, Waiter]] = {}
 
-    def add(self, index: Index, term: Term, waiting: Waiting) -> None:
-        """Let ``waiting`` learn what becomes of the entry (index, term).
+    def add(self, index: Index, term: Term, waiter: Waiter) -> None:
+        """Register ``waiter`` for the outcome of the entry (index, term).
 
-        An older one for the same index learns that nobody knows: its entry may still be in
+        An earlier waiter for the same index fails with `ProposalUnknown`, because its entry may still be in
         another node's log.
         """
         former = self._by_index.get(index)
         if former is not None:
-            former[1].fail(_unknown("another leader wrote to its place"))
-        self._by_index[index] = (term, waiting)
+            former[1].fail(_unknown("another leader reused its log index"))
+        self._by_index[index] = (term, waiter)
 
-    def take(self, index: Index) -> tuple[Term, Waiting] | None:
-        """Return and forget who waits for ``index``."""
+    def pop(self, index: Index) -> tuple[Term, Waiter] | None:
+        """Remove and return the waiter for ``index``, with its term."""
         return self._by_index.pop(index, None)
 
-    def take_overtaken(self, index: Index, term: Term) -> list[Waiting]:
-        """Return and forget who waits above ``index`` for an entry of an older term than ``term``.
+    def pop_superseded(self, index: Index, term: Term) -> list[Waiter]:
+        """Remove and return the waiters for entries after ``index`` whose term is older than ``term``.
 
-        If an entry (index, term) is committed, theirs never will be: terms do not fall in a log.
+        Once (index, term) is committed, those entries never will be, because terms never decrease along a log.
         """
-        overtaken = [
-            waited for waited, (of, _) in self._by_index.items() if waited > index and of < term
+        superseded = [
+            key
+            for key, (entry_term, _) in self._by_index.items()
+            if key > index and entry_term < term
         ]
-        return [self._by_index.pop(waited)[1] for waited in overtaken]
+        return [self._by_index.pop(key)[1] for key in superseded]
 
     def fail_through(self, index: Index, error: RaftoralError) -> None:
-        """Fail all who wait for ``index`` or less."""
-        for waited in [waited for waited in self._by_index if waited <= index]:
-            self._by_index.pop(waited)[1].fail(error)
+        """Fail all waiters up to and including ``index``."""
+        for key in [key for key in self._by_index if key <= index]:
+            self._by_index.pop(key)[1].fail(error)
 
     def fail_all(self, error: RaftoralError) -> None:
-        """Fail everyone."""
-        waiting, self._by_index = self._by_index, {}
-        for _, each in waiting.values():
+        """Fail all waiters."""
+        waiters, self._by_index = self._by_index, {}
+        for _, each in waiters.values():
             each.fail(error)
 
     def expire(self, now: float) -> None:
-        """Fail those whose time is up."""
+        """Fail the local proposals whose deadline has passed."""
         for index in [
             index
-            for index, (_, waiting) in self._by_index.items()
-            if type(waiting) is Proposal and waiting.deadline <= now
+            for index, (_, waiter) in self._by_index.items()
+            if type(waiter) is Proposal and waiter.deadline <= now
         ]:
             self._by_index.pop(index)[1].fail(_unknown("it did not commit in time"))
 
@@ -154,9 +157,9 @@ class Waiters:
         return len(self._by_index)
 
 
-# ------------------------------------------------------------------ to another node's log
+# ------------------------------------------------------------------ proposals forwarded to a peer
 class _Sent(NamedTuple):
-    """A proposal that another node has been asked to append."""
+    """A proposal that was forwarded to another node."""
 
     proposal: Proposal
     group: GroupId
@@ -164,18 +167,18 @@ class _Sent(NamedTuple):
 
 
 class Appended(NamedTuple):
-    """A forwarded proposal that is in its leader's log; ``proposal`` waits for (index, term)."""
+    """A forwarded proposal that the leader has appended at (index, term)."""
 
     proposal: Proposal
-    index: Index  # type: ignore[assignment]  # a record, nobody searches in it
+    index: Index  # type: ignore[assignment]  # shadows tuple.index, which is never used
     term: Term
 
 
 class Forwarded:
-    """The proposals that this node sent to others, until their outcome is known here.
+    """The proposals that this node has forwarded and that await a response.
 
-    A member of the group waits for its own log once it knows index and term; who is none keeps
-    waiting for the answer of the leader.
+    Once a member of the group learns a proposal's index and term, it waits for its own log instead. A non-member
+    keeps waiting for the leader to send the result.
     """
 
     def __init__(self) -> None:
@@ -185,7 +188,7 @@ class Forwarded:
     def frames(
         self, group: GroupId, node: NodeId, proposals: Sequence[Proposal], *, wants_result: bool
     ) -> Iterator[Frame]:
-        """Yield the frames that ask ``node`` to append ``proposals``."""
+        """Register ``proposals`` as forwarded to ``node``, and yield their PROPOSE frames."""
         for batch in _batches(proposals):
             first = self._last_id + 1
             self._last_id += len(batch)
@@ -200,39 +203,39 @@ class Forwarded:
             yield Frame(Kind.PROPOSE, group, body)
 
     def not_sent(self, frame: Frame, error: RaftoralError) -> None:
-        """Fail the proposals of a PROPOSE frame that never left this node."""
+        """Fail the proposals of a PROPOSE frame that could not be sent."""
         _, _, first, payloads = frame.body
         for number in range(first, first + len(payloads)):
             self._sent.pop(number).proposal.fail(error)
 
     def on_proposed(self, sender: NodeId, frame: Frame, *, is_member: bool) -> list[Appended]:
-        """Take a leader's answer to a PROPOSE frame; return what is to be waited for here."""
-        first, taken, refused, index, term, code, leader, why = fields_of(
+        """Process a PROPOSED frame, and return the proposals that must now wait for the local log."""
+        first, accepted, refused, index, term, code, leader, reason = fields_of(
             frame, int, int, int, int, int, str, int, str
         )
-        if not 0 <= taken + refused <= self._last_id or min(taken, refused) < 0:
-            raise PeerError("the peer answered more proposals than it was sent")
+        if not 0 <= accepted + refused <= self._last_id or min(accepted, refused) < 0:
+            raise PeerError("the peer responded to more proposals than it was sent")
         appended = []
-        for number in range(taken):
+        for number in range(accepted):
             sent = self._sent.get(first + number)
             if sent is not None and sent.node == sender and is_member:
                 del self._sent[first + number]
                 appended.append(Appended(sent.proposal, Index(index + number), Term(term)))
-        for number in range(first + taken, first + taken + refused):
+        for number in range(first + accepted, first + accepted + refused):
             sent = self._sent.get(number)
             if sent is not None and sent.node == sender:
                 del self._sent[number]
-                sent.proposal.fail(_refusal(code, NodeId(leader), why))
+                sent.proposal.fail(_refusal(code, NodeId(leader), reason))
         return appended
 
     def on_applied(self, sender: NodeId, frame: Frame) -> None:
-        """Take results that a leader sends to a node that is no member."""
-        numbers, answers = frame.body[::2], frame.body[1::2]
-        if len(numbers) != len(answers):
-            raise PeerError("the peer sent an APPLIED frame that ends early")
-        for number, data in zip(numbers, answers, strict=True):
+        """Process an APPLIED frame, which carries results from a leader to a non-member."""
+        numbers, results = frame.body[::2], frame.body[1::2]
+        if len(numbers) != len(results):
+            raise PeerError("the peer sent a truncated APPLIED frame")
+        for number, data in zip(numbers, results, strict=True):
             if type(number) is not int or type(data) is not bytes:
-                raise PeerError("the peer sent an APPLIED frame with a body of another shape")
+                raise PeerError("the peer sent a malformed APPLIED frame")
             sent = self._sent.get(number)
             if sent is None or sent.node != sender:
                 continue
@@ -240,55 +243,55 @@ class Forwarded:
             if data == _DROPPED:
                 sent.proposal.fail(dropped())
             elif data == _TOO_LARGE:
-                sent.proposal.fail(_unknown("it was applied, but no answer could be sent"))
+                sent.proposal.fail(_unknown("it was applied, but its result is too large to send"))
             else:
-                sent.proposal.resolve(_record(data))
+                sent.proposal.resolve(_decode_result(data))
 
     def peer_lost(self, node: NodeId) -> None:
-        """Fail what was sent to ``node`` and not answered."""
+        """Fail the pending proposals that were forwarded to ``node``."""
         for number in [n for n, sent in self._sent.items() if sent.node == node]:
             self._sent.pop(number).proposal.fail(
-                _unknown(f"node {node} was lost before it answered")
+                _unknown(f"the connection to node {node} was lost before it responded")
             )
 
     def groups(self) -> set[GroupId]:
-        """Return the groups that something was sent for and not answered."""
+        """Return the groups that have pending proposals."""
         return {sent.group for sent in self._sent.values()}
 
     def fail_group(self, group: GroupId, error: RaftoralError) -> None:
-        """Fail what was sent for ``group`` and not answered."""
+        """Fail the pending proposals for ``group``."""
         for number in [n for n, sent in self._sent.items() if sent.group == group]:
             self._sent.pop(number).proposal.fail(error)
 
     def fail_all(self, error: RaftoralError) -> None:
-        """Fail everything."""
+        """Fail all pending proposals."""
         sent, self._sent = self._sent, {}
         for each in sent.values():
             each.proposal.fail(error)
 
     def expire(self, now: float) -> None:
-        """Fail those whose time is up."""
+        """Fail the proposals whose deadline has passed."""
         for number in [n for n, sent in self._sent.items() if sent.proposal.deadline <= now]:
-            self._sent.pop(number).proposal.fail(_unknown("no answer came in time"))
+            self._sent.pop(number).proposal.fail(_unknown("no response arrived in time"))
 
 
 def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
-    """Cut proposals into runs of one kind that fit into a frame each."""
+    """Split proposals into batches of one kind, each small enough for a frame."""
     batch: list[Proposal] = []
-    room = _FRAME_PAYLOAD
+    remaining = _FRAME_PAYLOAD
     for proposal in proposals:
-        room -= len(proposal.payload) + 8
-        if batch and (room < 0 or proposal.kind is not batch[0].kind):
+        remaining -= len(proposal.payload) + 8
+        if batch and (remaining < 0 or proposal.kind is not batch[0].kind):
             yield batch
-            batch, room = [], _FRAME_PAYLOAD - len(proposal.payload)
+            batch, remaining = [], _FRAME_PAYLOAD - len(proposal.payload)
         batch.append(proposal)
     if batch:
         yield batch
 
 
-# ------------------------------------------------------------------ for another node
+# ------------------------------------------------------------------ proposals received from a peer
 class PeerRequest(NamedTuple):
-    """What a PROPOSE frame asks for."""
+    """The contents of a PROPOSE frame."""
 
     kind: EntryKind
     wants_result: bool
@@ -297,114 +300,114 @@ class PeerRequest(NamedTuple):
 
 
 def request_of(frame: Frame) -> PeerRequest:
-    """Return what a PROPOSE frame asks for; `PeerError` if it is malformed."""
-    kind, wants, first, payloads = fields_of(frame, int, int, int, list)
+    """Decode a PROPOSE frame. Raises `PeerError` if it is malformed."""
+    kind, wants_result, first, payloads = fields_of(frame, int, int, int, list)
     if kind not in (EntryKind.NORMAL, EntryKind.CONF) or any(
         type(payload) is not bytes for payload in payloads
     ):
-        raise PeerError("the peer sent a PROPOSE frame with a body of another shape")
-    return PeerRequest(EntryKind(kind), bool(wants), first, payloads)
+        raise PeerError("the peer sent a malformed PROPOSE frame")
+    return PeerRequest(EntryKind(kind), bool(wants_result), first, payloads)
 
 
-def answer_frame(
+def proposed_frame(
     group: GroupId,
     request: PeerRequest,
-    taken: int,
+    accepted: int,
     index: Index,
     term: Term,
     error: RaftoralError | None,
 ) -> Frame:
-    """Return the PROPOSED frame: the first ``taken`` are in the log, the rest refused."""
-    code, leader, why = "", 0, ""
+    """Build a PROPOSED frame: the first ``accepted`` proposals were appended, the rest rejected with ``error``."""
+    code, leader, reason = "", 0, ""
     if error is not None:
-        code, why = error.code, str(error)
+        code, reason = error.code, str(error)
         leader = (error.leader or 0) if isinstance(error, NotLeader) else 0
-    refused = len(request.payloads) - taken
+    refused = len(request.payloads) - accepted
     return Frame(
-        Kind.PROPOSED, group, [request.first, taken, refused, index, term, code, leader, why]
+        Kind.PROPOSED, group, [request.first, accepted, refused, index, term, code, leader, reason]
     )
 
 
-class Answers:
-    """Results for nodes that are no members, collected per drain."""
+class RemoteResults:
+    """Results for non-member nodes, collected during a round and sent together."""
 
     def __init__(self) -> None:
         self.due: dict[NodeId, list[tuple[int, bytes]]] = {}
 
-    def waiting(self, origin: NodeId, number: int) -> Waiting:
-        """Return who waits on behalf of proposal ``number`` of node ``origin``."""
-        return _Elsewhere(self, origin, number)
+    def waiter(self, origin: NodeId, number: int) -> Waiter:
+        """Return a waiter that queues the result of proposal ``number`` for node ``origin``."""
+        return _RemoteWaiter(self, origin, number)
 
-    def add(self, origin: NodeId, number: int, answer: bytes) -> None:
-        """Note an answer to be sent."""
-        self.due.setdefault(origin, []).append((number, answer))
+    def add(self, origin: NodeId, number: int, result: bytes) -> None:
+        """Queue an encoded result."""
+        self.due.setdefault(origin, []).append((number, result))
 
     def frames(self) -> Iterable[tuple[NodeId, Frame]]:
-        """Return the APPLIED frames to send now, and forget them."""
+        """Yield the queued results as APPLIED frames, and clear the queue."""
         due, self.due = self.due, {}
-        for origin, answers in due.items():
+        for origin, results in due.items():
             body: list[Any] = []
             size = 0
-            for number, answer in answers:
-                if body and size + len(answer) > _FRAME_PAYLOAD:
+            for number, result in results:
+                if body and size + len(result) > _FRAME_PAYLOAD:
                     yield origin, frame_of(Kind.APPLIED, *body)
                     body, size = [], 0
-                body += (number, answer)
-                size += len(answer) + 16
+                body += (number, result)
+                size += len(result) + 16
             yield origin, frame_of(Kind.APPLIED, *body)
 
 
-class _Elsewhere(NamedTuple):
-    """A caller on a node that is no member of the group."""
+class _RemoteWaiter(NamedTuple):
+    """The waiter for a caller on a non-member node."""
 
-    answers: Answers
+    results: RemoteResults
     origin: NodeId
     number: int
 
     def resolve(self, result: Result) -> None:
         data = pack_record(result)
-        self.answers.add(
+        self.results.add(
             self.origin, self.number, data if len(data) <= _FRAME_PAYLOAD else _TOO_LARGE
         )
 
     def fail(self, error: RaftoralError) -> None:
-        # Anything but a certain drop is left to the caller's own time limit.
+        # Report only a definite drop. For any other error, the caller runs into its own timeout.
         if isinstance(error, ProposalDropped):
-            self.answers.add(self.origin, self.number, _DROPPED)
+            self.results.add(self.origin, self.number, _DROPPED)
 
 
 # ------------------------------------------------------------------ errors
-def _unknown(why: str) -> ProposalUnknown:
-    return ProposalUnknown(f"the proposal may or may not take effect: {why}")
+def _unknown(reason: str) -> ProposalUnknown:
+    return ProposalUnknown(f"the proposal may or may not take effect: {reason}")
 
 
 def dropped() -> ProposalDropped:
-    """Return the error of who waited for an entry that never commits."""
-    return ProposalDropped("another leader's entry took its place")
+    """Return the error for an entry that will never commit."""
+    return ProposalDropped("the proposal was replaced by another leader's entry")
 
 
 def unknown_after_snapshot() -> ProposalUnknown:
-    """Return the error of who waited for an entry that a snapshot jumped over."""
-    return _unknown("a snapshot took the place of its entry")
+    """Return the error for an entry that was skipped by a snapshot."""
+    return _unknown("its entry was replaced by a snapshot")
 
 
 def unknown_after_removal() -> ProposalUnknown:
-    """Return the error of who waited for an entry of a group that left this node."""
+    """Return the error for an entry whose group was removed from this node."""
     return _unknown("the group was removed from this node")
 
 
-def _refusal(code: str, leader: NodeId, why: str) -> RaftoralError:
+def _refusal(code: str, leader: NodeId, reason: str) -> RaftoralError:
     if code == NotLeader.code:
         return NotLeader(leader or None)
     if code == ProposalDropped.code:
-        return ProposalDropped(why)
+        return ProposalDropped(reason)
     if code == Unavailable.code:
-        return Unavailable(why)
-    return UsageError(why)
+        return Unavailable(reason)
+    return UsageError(reason)
 
 
-def _record(data: bytes) -> Result:
+def _decode_result(data: bytes) -> Result:
     try:
         return unpack_record(data)
     except CorruptionError as error:
-        raise PeerError(f"the peer sent a result that is none: {error}") from None
+        raise PeerError(f"the peer sent a malformed result: {error}") from None

@@ -1,12 +1,12 @@
-"""Snapshots between nodes: the machine's state in chunks, beside the messages of the core.
+"""Stream snapshots between nodes in chunks, separately from Raft messages.
 
-Owns transfers under way, in both directions, and which entries their receivers will need. The rules
-it keeps: chunks travel on a connection of their own, only a few at a time, and the next ones leave
-as they are acknowledged, so that nothing else waits for them and memory stays small; a lost chunk
-or connection costs what was not acknowledged, not the transfer, as long as both ends live; what
-makes no progress for a while is given up, with all that was kept for its sake, and the core, which
-is told, begins again; a transfer leaves most of the machine to those who commit; the receiver replaces its state only after the digest was right, and lets its
-core know in the same breath.
+This module tracks transfers in both directions, and which log entries their receivers will need.
+
+- Chunks use a separate connection and a small window, so they delay nothing else and use little memory.
+- Transfers are rate-limited, to leave most of the machine's capacity for commits.
+- As long as both nodes keep running, a lost chunk or connection costs only the unacknowledged parts.
+- A stalled transfer is aborted and its resources are released. The core is notified and starts a new one.
+- The receiver replaces its state only after verifying the digest, and notifies its core in the same call.
 """
 
 from __future__ import annotations
@@ -39,27 +39,27 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Transport
 
 WINDOW_PARTS: Final = 4
-"""Unacknowledged parts under way, of at most 256 KiB each."""
+"""Maximum number of unacknowledged parts in flight, each at most 256 KiB."""
 OUTGOING_MAX: Final = 2
 INCOMING_MAX: Final = 4
 AHEAD_SECONDS: Final = 0.005
-"""By how much a transfer may be ahead of its rate: a shorter pause would not be kept."""
-_REPEATS: Final = 4
-"""How often parts that nobody acknowledges are sent before the transfer is given up."""
+"""How far a transfer may run ahead of its rate limit. Timers cannot honour shorter pauses."""
+_SEND_ATTEMPTS: Final = 4
+"""How many times unacknowledged parts are sent before the transfer is aborted."""
 
 
 class _Part(IntEnum):
-    """What a SNAPSHOT frame carries."""
+    """The kind of part in a SNAPSHOT frame."""
 
-    BEGIN = 0  # the leader's term, and the meta data
+    BEGIN = 0  # the leader's term and the snapshot's metadata
     CHUNK = 1
     END = 2  # the digest of all chunks
 
 
 class _Verdict(IntEnum):
-    """What the receiver says of a part."""
+    """The receiver's response to a part."""
 
-    GO_ON = 0
+    CONTINUE = 0
     DONE = 1
     FAILED = 2
     GAP = 3  # parts before this one are missing
@@ -72,17 +72,17 @@ class _Outgoing:
     term: Term
     export: SnapshotExport
     parts: Iterator[tuple[_Part, bytes]]
-    moved_at: float
+    progress_at: float
     sent_at: float
-    free_at: float
-    """When what was sent would have left at the rate that is allowed."""
-    pauses: bool = False
+    next_send_at: float
+    """When the rate limit allows the next part to be sent."""
+    is_paused: bool = False
     connection: object = None
     acknowledged: int = 0
     sent: int = 0
-    """Numbers of the first part that is not acknowledged, and not sent on this connection."""
-    kept: deque[tuple[_Part, bytes]] = field(default_factory=deque)
-    """The parts from ``acknowledged`` on that were read from the disk."""
+    """The number of the first unacknowledged part, and of the first not yet sent on this connection."""
+    unacknowledged: deque[tuple[_Part, bytes]] = field(default_factory=deque)
+    """The parts that were read from disk but are not acknowledged yet."""
 
     @property
     def is_current(self) -> bool:
@@ -95,66 +95,67 @@ class _Incoming:
     transfer: int
     message: Message
     importer: SnapshotImport
-    moved_at: float
-    taken: int = 1
+    progress_at: float
+    received: int = 1
 
 
 @dataclass(slots=True)
-class _CatchingUp:
-    """Who has its snapshot, and needs the entries from there on to ``goal``."""
+class _CatchUp:
+    """A follower that has installed its snapshot and still needs the entries up to ``goal``."""
 
     group: Group
     to: NodeId
     match: Index
     goal: Index
-    moved_at: float
+    progress_at: float
 
 
 class Snapshots:
-    """The transfers of one node."""
+    """The incoming and outgoing snapshot transfers of one node."""
 
     def __init__(
         self,
         transport: Transport,
         monotonic: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], None],
+        call_later: Callable[[float, Callable[[], None]], None],
         stall_seconds: float,
         bytes_per_second: int,
         first_transfer: int,
     ) -> None:
-        """``later`` calls back after some seconds, unless the node stops, and flushes.
+        """``call_later`` runs a callback after some seconds and then flushes, unless the node has stopped.
 
-        Transfers are numbered from ``first_transfer`` on, which no other process of this node used.
+        Transfers are numbered from ``first_transfer``, which must differ from the numbers that earlier processes
+        of this node used.
         """
         self._transport = transport
         self._monotonic = monotonic
-        self._later = later
+        self._call_later = call_later
         self._stall_seconds = stall_seconds
         self._bytes_per_second = bytes_per_second
         self._outgoing: dict[int, _Outgoing] = {}
-        self._catching_up: list[_CatchingUp] = []
+        self._catching_up: list[_CatchUp] = []
         self._incoming: dict[GroupId, _Incoming] = {}
-        self._waiting: dict[tuple[GroupId, NodeId], tuple[Group, Message]] = {}
-        """The transfers that begin when others end, the oldest first."""
+        self._queued: dict[tuple[GroupId, NodeId], tuple[Group, Message]] = {}
+        """The transfers that wait for a free slot, oldest first."""
         self._next_transfer = first_transfer
 
     # -------------------------------------------------------------- sending
-    def begin(self, group: Group, message: Message) -> None:
-        """Stream the group's state to whom the core's SNAPSHOT message is for.
+    def start(self, group: Group, message: Message) -> None:
+        """Start streaming the group's state to the recipient of the core's SNAPSHOT message.
 
-        A transfer that is under way to it goes on instead.
+        If a transfer from the current term is already in flight to that node, it continues instead.
         """
         for transfer, outgoing in list(self._outgoing.items()):
             if outgoing.group is group and outgoing.to == message.to:
                 if outgoing.is_current:
                     return
-                self._end(transfer)
+                self._release(transfer)
         if len(self._outgoing) >= OUTGOING_MAX:
-            # A node that joins needs one for each of its groups; none may wait for a heartbeat.
-            self._waiting[group.gid, message.to] = group, message
+            # Queue it: a joining node needs one snapshot per group, and a retry would wait for a heartbeat.
+            self._queued[group.gid, message.to] = group, message
             return
         export = group.store.export()
-        # The state is newer than what the core offered; the message tells what really comes.
+        # The export may be newer than the snapshot that the core offered, so describe the export.
         message = message._replace(snapshot=Snapshot(export.meta))
         now = self._monotonic()
         transfer = self._next_transfer
@@ -165,21 +166,21 @@ class Snapshots:
         self._set_bulk()
         self._pump(transfer)
 
-    def _begin_waiting(self) -> None:
-        """Begin the transfers that wait, as long as there is room for them."""
-        while self._waiting and len(self._outgoing) < OUTGOING_MAX:
-            group, message = self._waiting.pop(next(iter(self._waiting)))
+    def _start_queued(self) -> None:
+        """Start queued transfers while there are free slots."""
+        while self._queued and len(self._outgoing) < OUTGOING_MAX:
+            group, message = self._queued.pop(next(iter(self._queued)))
             if not group.raw.is_leader or group.raw.term != message.term:
                 continue
             if message.to in self._transport.connected():
-                self.begin(group, message)
+                self.start(group, message)
             else:
                 group.raw.report_snapshot(message.to, ok=False)
 
     def needed(self, group: Group) -> Index | None:
-        """Return behind which index entries are needed by who gets a snapshot or just got one.
+        """Return the index after which entries must be kept for current and recent snapshot receivers.
 
-        What makes no progress needs nothing: see `tick`.
+        Returns None if there are no such receivers. `tick` drops those that have stalled.
         """
         indexes = [
             each.export.meta.index for each in self._outgoing.values() if each.group is group
@@ -188,42 +189,42 @@ class Snapshots:
         return min(indexes, default=None)
 
     def on_ack(self, sender: NodeId, frame: Frame) -> None:
-        """Take an acknowledgement: go on, or end the transfer and tell the core."""
+        """Process an acknowledgement: send more parts, or finish the transfer and report it to the core."""
         transfer, number, verdict = fields_of(frame, int, int, int)
         outgoing = self._outgoing.get(transfer)
         if outgoing is None or outgoing.to != sender:
             return
         if verdict == _Verdict.DONE:
-            self._arrived(transfer)
+            self._complete(transfer)
         elif verdict == _Verdict.FAILED:
-            self._give_up(transfer)
-        elif 0 <= number - outgoing.acknowledged <= len(outgoing.kept):
+            self._abort(transfer)
+        elif 0 <= number - outgoing.acknowledged <= len(outgoing.unacknowledged):
             if number > outgoing.acknowledged:
-                outgoing.moved_at = self._monotonic()
+                outgoing.progress_at = self._monotonic()
             while outgoing.acknowledged < number:
                 outgoing.acknowledged += 1
-                outgoing.kept.popleft()
+                outgoing.unacknowledged.popleft()
             outgoing.sent = number if verdict == _Verdict.GAP else max(outgoing.sent, number)
             self._pump(transfer)
-        self._begin_waiting()
+        self._start_queued()
 
     def _pump(self, transfer: int) -> None:
-        """Send parts until the window is full, the rate is reached or all are out."""
+        """Send parts until the window is full, the rate limit is reached or none are left."""
         outgoing = self._outgoing[transfer]
         connection = self._transport.bulk(outgoing.to)
         if connection is not outgoing.connection:
             outgoing.connection, outgoing.sent = connection, outgoing.acknowledged
         while connection is not None and outgoing.sent < outgoing.acknowledged + WINDOW_PARTS:
             now = self._monotonic()
-            if outgoing.free_at > now + AHEAD_SECONDS:
-                self._pause(transfer, outgoing.free_at - now)
+            if outgoing.next_send_at > now + AHEAD_SECONDS:
+                self._pause(transfer, outgoing.next_send_at - now)
                 return
-            if outgoing.sent == outgoing.acknowledged + len(outgoing.kept):
+            if outgoing.sent == outgoing.acknowledged + len(outgoing.unacknowledged):
                 part = next(outgoing.parts, None)
                 if part is None:
                     return
-                outgoing.kept.append(part)
-            kind, data = outgoing.kept[outgoing.sent - outgoing.acknowledged]
+                outgoing.unacknowledged.append(part)
+            kind, data = outgoing.unacknowledged[outgoing.sent - outgoing.acknowledged]
             body = [transfer, outgoing.sent, int(kind), data]
             if not self._transport.send(
                 outgoing.to, Frame(Kind.SNAPSHOT, outgoing.group.gid, body)
@@ -231,32 +232,34 @@ class Snapshots:
                 return
             outgoing.sent += 1
             outgoing.sent_at = now
-            outgoing.free_at = max(outgoing.free_at, now) + len(data) / self._bytes_per_second
+            outgoing.next_send_at = (
+                max(outgoing.next_send_at, now) + len(data) / self._bytes_per_second
+            )
 
     def _pause(self, transfer: int, seconds: float) -> None:
         outgoing = self._outgoing[transfer]
-        if not outgoing.pauses:
-            outgoing.pauses = True
-            self._later(seconds, lambda: self._go_on(transfer))
+        if not outgoing.is_paused:
+            outgoing.is_paused = True
+            self._call_later(seconds, lambda: self._resume(transfer))
 
-    def _go_on(self, transfer: int) -> None:
+    def _resume(self, transfer: int) -> None:
         if (outgoing := self._outgoing.get(transfer)) is not None:
-            outgoing.pauses = False
+            outgoing.is_paused = False
             self._pump(transfer)
 
-    def _arrived(self, transfer: int) -> None:
-        """The receiver has the state: until it has what came since, the log must reach back."""
-        outgoing = self._end(transfer)
+    def _complete(self, transfer: int) -> None:
+        """Finish a successful transfer, and retain the log until the receiver has caught up."""
+        outgoing = self._release(transfer)
         group, to = outgoing.group, outgoing.to
         group.raw.report_snapshot(to, ok=True)
         goal, match = group.store.last_index(), outgoing.export.meta.index
-        self._catching_up.append(_CatchingUp(group, to, match, goal, self._monotonic()))
+        self._catching_up.append(_CatchUp(group, to, match, goal, self._monotonic()))
 
-    def _give_up(self, transfer: int) -> None:
-        outgoing = self._end(transfer)
+    def _abort(self, transfer: int) -> None:
+        outgoing = self._release(transfer)
         outgoing.group.raw.report_snapshot(outgoing.to, ok=False)
 
-    def _end(self, transfer: int) -> _Outgoing:
+    def _release(self, transfer: int) -> _Outgoing:
         outgoing = self._outgoing.pop(transfer)
         outgoing.export.close()
         self._set_bulk()
@@ -267,27 +270,27 @@ class Snapshots:
 
     # -------------------------------------------------------------- receiving
     def on_part(self, group: Group, sender: NodeId, frame: Frame) -> None:
-        """Take a part and acknowledge it; the last one replaces the group's state."""
+        """Process and acknowledge a part. The last part replaces the group's state."""
         transfer, number, kind, data = fields_of(frame, int, int, int, bytes)
         incoming = self._incoming.get(group.gid)
         if incoming is not None and (incoming.sender, incoming.transfer) == (sender, transfer):
-            verdict = self._take_part(group, incoming, number, kind, data)
+            verdict = self._receive_part(group, incoming, number, kind, data)
         elif kind == _Part.BEGIN:
-            verdict = self._take_begin(group, sender, transfer, data)
+            verdict = self._receive_begin(group, sender, transfer, data)
         else:
             verdict = _Verdict.FAILED
         incoming = self._incoming.get(group.gid)
-        taken = incoming.taken if incoming is not None else 0
-        ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, taken, int(verdict)])
+        received = incoming.received if incoming is not None else 0
+        ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, received, int(verdict)])
         self._transport.send(sender, ack)
 
-    def _take_begin(self, group: Group, sender: NodeId, transfer: int, data: bytes) -> _Verdict:
-        term, meta = _begun(data)
+    def _receive_begin(self, group: Group, sender: NodeId, transfer: int, data: bytes) -> _Verdict:
+        term, meta = _decode_begin(data)
         message = Message(
             MessageType.SNAPSHOT, self._transport.local.node, sender, term, snapshot=Snapshot(meta)
         )
         if not group.raw.wants_snapshot(message):
-            group.raw.step(message)  # Its answer tells the leader where this log stands.
+            group.raw.step(message)  # The core's response gives the leader our position.
             return _Verdict.DONE
         self._drop_incoming(group.gid)
         if len(self._incoming) >= INCOMING_MAX:
@@ -299,26 +302,26 @@ class Snapshots:
             group.store.importer(meta),
             self._monotonic(),
         )
-        return _Verdict.GO_ON
+        return _Verdict.CONTINUE
 
-    def _take_part(
+    def _receive_part(
         self, group: Group, incoming: _Incoming, number: int, kind: int, data: bytes
     ) -> _Verdict:
-        if number != incoming.taken:
-            return _Verdict.GO_ON if number < incoming.taken else _Verdict.GAP
-        incoming.taken += 1
-        incoming.moved_at = self._monotonic()
+        if number != incoming.received:
+            return _Verdict.CONTINUE if number < incoming.received else _Verdict.GAP
+        incoming.received += 1
+        incoming.progress_at = self._monotonic()
         if kind == _Part.END:
             return self._install(group, data)
         try:
             incoming.importer.add(data)
         except (LimitExceeded, UsageError, PeerError) as error:
             self._drop_incoming(group.gid)
-            raise PeerError(f"the peer sent a snapshot that cannot be: {error}") from None
-        return _Verdict.GO_ON
+            raise PeerError(f"the peer sent an invalid snapshot: {error}") from None
+        return _Verdict.CONTINUE
 
     def _install(self, group: Group, digest: bytes) -> _Verdict:
-        """Replace the state and tell the core, with nothing in between."""
+        """Replace the group's state and step the snapshot into the core, with nothing in between."""
         incoming = self._incoming.pop(group.gid)
         if not group.raw.wants_snapshot(incoming.message):
             incoming.importer.abort()
@@ -335,73 +338,77 @@ class Snapshots:
         if incoming is not None:
             incoming.importer.abort()
 
-    # -------------------------------------------------------------- ends
-    def peer_back(self, node: NodeId) -> None:
-        """Go on with ``node``, whose acknowledgements may have been lost with a connection."""
+    # -------------------------------------------------------------- resuming and aborting
+    def peer_reconnected(self, node: NodeId) -> None:
+        """Resume transfers to ``node``, whose acknowledgements may have been lost with the old connection."""
         for transfer, outgoing in self._outgoing.items():
             if outgoing.to == node:
                 outgoing.sent = outgoing.acknowledged
                 self._pump(transfer)
 
     def group_removed(self, group: Group) -> None:
-        """Give up what was under way for ``group``."""
+        """Abort all transfers of ``group``."""
         for transfer in [n for n, each in self._outgoing.items() if each.group is group]:
-            self._end(transfer)
+            self._release(transfer)
         self._catching_up = [each for each in self._catching_up if each.group is not group]
-        for waits in [each for each in self._waiting if each[0] == group.gid]:
-            del self._waiting[waits]
+        for key in [each for each in self._queued if each[0] == group.gid]:
+            del self._queued[key]
         self._drop_incoming(group.gid)
 
     def tick(self) -> None:
-        """Send again what nobody acknowledged, and give up what stalls."""
+        """Resend unacknowledged parts and abort stalled transfers."""
         now = self._monotonic()
-        late = now - self._stall_seconds
+        stalled_before = now - self._stall_seconds
         for transfer, outgoing in list(self._outgoing.items()):
-            if outgoing.moved_at < late or not outgoing.is_current:
-                self._give_up(transfer)
+            if outgoing.progress_at < stalled_before or not outgoing.is_current:
+                self._abort(transfer)
                 continue
-            silent_since = max(outgoing.sent_at, outgoing.moved_at)
-            if now - silent_since > self._stall_seconds / _REPEATS:
+            silent_since = max(outgoing.sent_at, outgoing.progress_at)
+            if now - silent_since > self._stall_seconds / _SEND_ATTEMPTS:
                 outgoing.sent = outgoing.acknowledged
             self._pump(transfer)
-        self._begin_waiting()
+        self._start_queued()
         if self._catching_up:
-            self._catching_up = [each for each in self._catching_up if _goes_on(each, now, late)]
-        for gid in [gid for gid, each in self._incoming.items() if each.moved_at < late]:
+            self._catching_up = [
+                each for each in self._catching_up if _is_catching_up(each, now, stalled_before)
+            ]
+        for gid in [
+            gid for gid, each in self._incoming.items() if each.progress_at < stalled_before
+        ]:
             self._drop_incoming(gid)
 
     def close(self) -> None:
-        """Let go of all views on the disk; nothing is told to anyone."""
+        """Release all disk views, without notifying peers or cores."""
         for transfer in list(self._outgoing):
-            self._end(transfer)
-        self._waiting.clear()
+            self._release(transfer)
+        self._queued.clear()
         self._catching_up.clear()
         self._incoming.clear()
 
 
-def _goes_on(each: _CatchingUp, now: float, late: float) -> bool:
-    """Whether a receiver still catches up; take note of how far it is."""
-    progress = each.group.raw.status().progress.get(each.to)
+def _is_catching_up(receiver: _CatchUp, now: float, stalled_before: float) -> bool:
+    """Update a receiver's progress, and return whether it is still catching up."""
+    progress = receiver.group.raw.status().progress.get(receiver.to)
     if progress is None:
         return False
-    if progress.match > each.match:
-        each.match, each.moved_at = progress.match, now
-    return each.match < each.goal and each.moved_at >= late
+    if progress.match > receiver.match:
+        receiver.match, receiver.progress_at = progress.match, now
+    return receiver.match < receiver.goal and receiver.progress_at >= stalled_before
 
 
-def _begun(data: bytes) -> tuple[Term, SnapshotMeta]:
-    """Return the leader's term and what it sends; `PeerError` if the bytes hold neither."""
+def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
+    """Decode a BEGIN part into the leader's term and the metadata. Raises `PeerError` if it is malformed."""
     try:
         term, *meta = unpack_record(data)
     except (CorruptionError, ValueError):
         term, meta = 0, []
     if type(term) is not int or not 0 < term <= NUMBER_MAX:
-        raise PeerError("the peer began a snapshot without saying of what")
+        raise PeerError("the peer started a snapshot with a malformed header")
     return Term(term), meta_from_wire(meta)
 
 
 def _parts(message: Message, export: SnapshotExport) -> Iterator[tuple[_Part, bytes]]:
-    assert message.snapshot is not None, "an offer says of what"
+    assert message.snapshot is not None, "a SNAPSHOT message carries a snapshot"
     yield _Part.BEGIN, pack_record([message.term, *meta_to_wire(message.snapshot.meta)])
     for chunk in export:
         yield _Part.CHUNK, chunk

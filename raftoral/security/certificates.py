@@ -1,9 +1,10 @@
-"""The cluster's own certificate authority: made once, asked for one certificate a node.
+"""The cluster's certificate authority: create it once, then issue one certificate per node.
 
-Owns the files under one folder: ``ca.key`` and ``ca.crt``, and for each node a folder of its name
-with everything that this node needs and nothing else (``node.key``, ``node.crt``, ``ca.crt``). Never
-opens a socket. The rules it keeps: a key is readable by its owner alone from its first byte on, is
-never printed, and no file is replaced unless that was asked for.
+One folder holds ``ca.key`` and ``ca.crt``, plus a subfolder per node with exactly the files that the node needs
+(``node.key``, ``node.crt``, ``ca.crt``).
+
+A private key is readable only by its owner from the moment that its file is created, and is never printed.
+Existing files are replaced only on request.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ if TYPE_CHECKING:
 CA_LIFETIME: Final = timedelta(days=3_650)
 NODE_LIFETIME: Final = timedelta(days=365)
 BACKDATED: Final = timedelta(minutes=10)
-"""Certificates are valid from a little before they are made, for clocks that are behind."""
+"""Certificates are valid from shortly before they are issued, to tolerate slow clocks."""
 
-ALWAYS: Final = ("localhost", "127.0.0.1", "::1")
-"""Hosts that every certificate names: two nodes of one machine find each other by them."""
+DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+"""Hosts included in every certificate, so that nodes on the same machine can reach each other."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """What a certificate says: its node (None if it names no single one), its last moment, its number."""
+class CertificateInfo:
+    """A certificate's node name (None unless it names exactly one node), expiry time and serial number."""
 
     node: str | None
     until: datetime
@@ -50,13 +51,13 @@ class Seen:
 def create_authority(
     folder: Path, cluster: str, now: datetime, *, force: bool = False
 ) -> tuple[Path, Path]:
-    """Make a key and a certificate that can issue others; return their paths.
+    """Create the CA's key and certificate, and return their paths.
 
-    ``cluster`` stands in the certificate, for people. Raises `UsageError` if there is an authority
-    already and ``force`` is not set: the nodes of the old one would not talk to those of the new.
+    ``cluster`` is included in the certificate for information only. Raises `UsageError` if a CA already exists
+    and ``force`` is not set, because nodes of the old CA could not connect to nodes of the new one.
     """
     if not 1 <= len(cluster) <= 64:
-        raise UsageError(f"--cluster is a name of 1 to 64 characters, not {cluster!r:.80}")
+        raise UsageError(f"--cluster must be a name of 1 to 64 characters, not {cluster!r:.80}")
     key_path, path = folder / "ca.key", folder / "ca.crt"
     refuse_to_replace((key_path, path), force)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -68,7 +69,7 @@ def create_authority(
     )
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     certificate = (
-        _begun(name, name, key.public_key(), now, now + CA_LIFETIME)
+        _builder(name, name, key.public_key(), now, now + CA_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(issues=True), critical=True)
         .add_extension(identifier, critical=False)
@@ -89,17 +90,18 @@ def issue(
     force: bool = False,
     scopes: Sequence[str] = (),
 ) -> Path:
-    """Make a key and a certificate for the node called ``node``; return the folder they are in.
+    """Issue a key and a certificate for the node named ``node``, and return their folder.
 
-    With ``scopes`` it is for a client of the API instead, and no node takes it from a peer.
-    ``hosts`` are the names and addresses that others join it by, next to those of `ALWAYS`. Raises
-    `UsageError` for a name or host that cannot be, without an authority in ``folder``, and if
-    the node has a certificate already and ``force`` is not set.
+    ``hosts`` are the names and addresses by which others join the node, in addition to `DEFAULT_HOSTS`. With
+    ``scopes``, the certificate is for an API client instead, and no node accepts it from a peer.
+
+    Raises `UsageError` if a name or host is invalid, if ``folder`` has no CA, or if the node already has a
+    certificate and ``force`` is not set.
     """
     alternatives: list[x509.GeneralName] = [x509.DNSName(dns_name(checked_name(node)))]
-    alternatives += [_host(each) for each in dict.fromkeys((*ALWAYS, *hosts))]
-    own = folder / node
-    key_path, path = own / "node.key", own / "node.crt"
+    alternatives += [_host(each) for each in dict.fromkeys((*DEFAULT_HOSTS, *hosts))]
+    node_folder = folder / node
+    key_path, path = node_folder / "node.key", node_folder / "node.crt"
     authority_key, authority = _load_authority(folder, now)
     refuse_to_replace((key_path, path), force)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -113,7 +115,7 @@ def issue(
         )
     units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, each) for each in scopes]
     certificate = (
-        _begun(
+        _builder(
             x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, node)]),
             authority.subject,
             key.public_key(),
@@ -130,22 +132,24 @@ def issue(
     )
     write(key_path, _pem(key), 0o600)
     write(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-    write(own / "ca.crt", authority.public_bytes(serialization.Encoding.PEM), 0o644)
-    return own
+    write(node_folder / "ca.crt", authority.public_bytes(serialization.Encoding.PEM), 0o644)
+    return node_folder
 
 
-def inspect(path: str | Path) -> Seen:
-    """Return what the (first) certificate of a file says; `UsageError` if there is none in it."""
+def inspect(path: str | Path) -> CertificateInfo:
+    """Summarize the first certificate in a file. Raises `UsageError` if the file has none."""
     certificate = _load_certificate(Path(path))
     names: list[str] = []
     with suppress(x509.ExtensionNotFound):
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         names = found.value.get_values_for_type(x509.DNSName)
-    return Seen(node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}")
+    return CertificateInfo(
+        node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}"
+    )
 
 
 # ------------------------------------------------------------------ certificates
-def _begun(
+def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
@@ -183,7 +187,7 @@ def _authority(identifier: x509.SubjectKeyIdentifier) -> x509.AuthorityKeyIdenti
 
 
 def _host(host: str) -> x509.GeneralName:
-    """Return a host as a certificate holds it; never one that would pass for a node."""
+    """Convert a host to a subject alternative name. Raises `UsageError` if it is invalid or names a node."""
     try:
         return x509.IPAddress(ip_address(host.removeprefix("[").removesuffix("]")))
     except ValueError:
@@ -194,7 +198,9 @@ def _host(host: str) -> x509.GeneralName:
     if not host.isascii() or not all(
         part and part.replace("-", "").replace("_", "").isalnum() for part in parts
     ):
-        raise UsageError(f"--host is a host name or an IP address, without a port, not {host!r}")
+        raise UsageError(
+            f"--host must be a host name or an IP address, without a port, not {host!r}"
+        )
     return x509.DNSName(host)
 
 
@@ -204,22 +210,26 @@ def _load_authority(
 ) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     if not (folder / "ca.key").exists() or not (folder / "ca.crt").exists():
         raise UsageError(
-            f"{folder} holds no certificate authority (ca.key and ca.crt); make one with "
-            f"`raftoral certs init --dir {folder}`"
+            f"{folder} holds no certificate authority (ca.key and ca.crt); create one with `raftoral "
+            f"certs init --dir {folder}`"
         )
     certificate = _load_certificate(folder / "ca.crt")
     try:
         key = serialization.load_pem_private_key(read(folder / "ca.key"), None)
     except (ValueError, TypeError):
-        raise UsageError(f"{folder / 'ca.key'} holds no private key without a password") from None
+        raise UsageError(
+            f"{folder / 'ca.key'} is not a private key, or is protected by a password"
+        ) from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise UsageError(f"{folder / 'ca.key'} is no elliptic curve key; make one by `certs init`")
+        raise UsageError(
+            f"{folder / 'ca.key'} is not an elliptic curve key; create one with `raftoral certs init`"
+        )
     if key.public_key() != certificate.public_key():
         raise UsageError(f"ca.key and ca.crt in {folder} do not belong together")
     if certificate.not_valid_after_utc <= now:
         raise UsageError(
-            f"the authority in {folder} expired on {certificate.not_valid_after_utc:%Y-%m-%d}; "
-            "make a new one in another folder, and issue every node a certificate from it"
+            f"the authority in {folder} expired on {certificate.not_valid_after_utc:%Y-%m-%d}; create a "
+            "new one in another folder, and issue every node a certificate from it"
         )
     return key, certificate
 
@@ -232,7 +242,7 @@ def _load_certificate(path: Path) -> x509.Certificate:
 
 
 def read(path: Path) -> bytes:
-    """Return a PEM file as UTF-8 with LF line ends; `UsageError` if it cannot be read."""
+    """Return a PEM file as UTF-8 with LF line endings. Raises `UsageError` if it cannot be read."""
     try:
         return read_text(path, "replace").encode()
     except NotText as error:
@@ -242,10 +252,10 @@ def read(path: Path) -> bytes:
 
 
 def refuse_to_replace(paths: Sequence[Path], force: bool) -> None:
-    """Raise `UsageError` if one of the files is there, unless ``force`` is set."""
-    there = [path for path in paths if path.exists()]
-    if there and not force:
-        raise UsageError(f"{there[0]} is there already; say --force to replace it for good")
+    """Raise `UsageError` if any of the files exists, unless ``force`` is set."""
+    existing = [path for path in paths if path.exists()]
+    if existing and not force:
+        raise UsageError(f"{existing[0]} already exists; pass --force to replace it permanently")
 
 
 def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -257,11 +267,11 @@ def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def write(path: Path, data: bytes, mode: int) -> None:
-    """Put a file in its place in one step: no reader sees half of it, or another mode."""
+    """Write a file atomically, so that no reader sees partial contents or a different mode."""
     partial = path.with_name(path.name + ".new")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        partial.unlink(missing_ok=True)  # A run that was cut off may have left it.
+        partial.unlink(missing_ok=True)  # An interrupted attempt may have left it.
         descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)

@@ -1,7 +1,7 @@
-"""Signatures of deployments: only who has the private key can bring new code to nodes that ask for one.
+"""Sign and verify deployments, so that a node can accept new code only from holders of a private key.
 
-Owns the two files of a key pair (Ed25519, PEM) and what is signed: the stored bytes of all definitions together, so
-that no part of a deployment can be left out or exchanged.
+The key pair is Ed25519, in two PEM files. A signature covers the stored bytes of all definitions together, so no
+part of a deployment can be omitted or replaced.
 """
 
 from __future__ import annotations
@@ -21,63 +21,67 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 PURPOSE: Final = b"raftoral deployment 1\0"
-"""No signature for anything else can pass for one of a deployment."""
+"""Prefix of the signed data, so that a signature made for another purpose is never valid for a deployment."""
 
 _PEM: Final = serialization.Encoding.PEM
 
 
 def create_keys(folder: Path, *, force: bool = False) -> tuple[Path, Path]:
-    """Make ``deploy.key`` and ``deploy.pub``; return their paths."""
+    """Create ``deploy.key`` and ``deploy.pub``, and return their paths."""
     secret, public = folder / "deploy.key", folder / "deploy.pub"
     refuse_to_replace((secret, public), force)
     key = Ed25519PrivateKey.generate()
-    form, open_ = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    write(secret, key.private_bytes(_PEM, form, open_), 0o600)
-    shown = key.public_key().public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-    write(public, shown, 0o644)
+    form, unencrypted = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    write(secret, key.private_bytes(_PEM, form, unencrypted), 0o600)
+    public_pem = key.public_key().public_bytes(
+        _PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    write(public, public_pem, 0o644)
     return secret, public
 
 
 def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
-    """Return the signature of definitions by the private key in a file; `UsageError` if it has none."""
+    """Sign ``definitions`` with the private key in a file. Raises `UsageError` if the file has no such key."""
     try:
         key = serialization.load_pem_private_key(read(path), None)
     except (ValueError, TypeError):
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise UsageError(
-            f"{path} holds no key for deployments; make one with `raftoral certs deployer`"
+            f"{path} holds no key for deployments; create one with `raftoral certs deployer`"
         )
-    return key.sign(_signed(definitions))
+    return key.sign(_signed_bytes(definitions))
 
 
 class Verifier:
-    """Knows the public key that deployments have to be signed for."""
+    """Verifies the signatures of deployments against a public key."""
 
     def __init__(self, path: str | Path) -> None:
-        """Read the public key in a file; `UsageError` if it has none."""
+        """Load the public key from a file. Raises `UsageError` if the file has no such key."""
         try:
             key = serialization.load_pem_public_key(read(Path(path)))
         except ValueError:
             key = None
         if not isinstance(key, Ed25519PublicKey):
             raise UsageError(
-                f"{path} holds no public key for deployments; `raftoral certs deployer` makes one"
+                f"{path} holds no public key for deployments; create one with `raftoral certs deployer`"
             )
         self._key = key
 
     def check(self, definitions: Iterable[bytes], signature: bytes) -> None:
         """Raise `DefinitionRefused` unless the private key has signed exactly these definitions."""
         try:
-            self._key.verify(signature, _signed(definitions))
+            self._key.verify(signature, _signed_bytes(definitions))
         except InvalidSignature:
-            what = (
-                "the signature is of another key, or of other code" if signature else "it has none"
+            reason = (
+                "the signature is from another key, or for other code"
+                if signature
+                else "this one has no signature"
             )
             raise DefinitionRefused(
-                f"this node takes signed deployments only, and {what}; deploy with --sign KEY"
+                f"this node accepts signed deployments only, and {reason}; deploy with --sign KEY"
             ) from None
 
 
-def _signed(definitions: Iterable[bytes]) -> bytes:
+def _signed_bytes(definitions: Iterable[bytes]) -> bytes:
     return PURPOSE + b"".join(sorted(sha256(each).digest() for each in definitions))

@@ -1,4 +1,4 @@
-"""Which process holds a port, if the system says it."""
+"""Find the process that listens on a TCP port, using /proc."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LISTENING: Final = "0A"
 def holder_of(port: int) -> str | None:
     """Return ``process 123 (its command line)`` for the process that listens on TCP ``port``.
 
-    None where there is no /proc, no such process, or no right to look at it.
+    Returns None if there is no /proc, no such process, or no permission to inspect it.
     """
     sockets = {f"socket:[{inode}]" for inode in _inodes(port)}
     if not sockets:
@@ -47,7 +47,7 @@ def _holds(process: Path, sockets: set[str]) -> bool:
 
 def _command(process: Path) -> str:
     try:
-        words = (process / "cmdline").read_bytes().split(b"\0")
+        arguments = (process / "cmdline").read_bytes().split(b"\0")
     except OSError:
         return "unknown"
-    return b" ".join(words).decode(errors="replace").strip()[:120]
+    return b" ".join(arguments).decode(errors="replace").strip()[:120]

@@ -1,8 +1,11 @@
-"""Calls and answers over frames, for every transport.
+"""Request-response calls over frames, shared by all transports.
 
-Owns which call waits for which reply, and which method has which handler. Never opens a
-connection. The rule it keeps: every call ends, with its answer, with the handler's error, with the
-loss of its link or with its timeout; and a stranger reaches only what is open to strangers.
+`Rpc` matches replies to pending calls and dispatches requests to handlers. It opens no connections.
+
+Invariants:
+
+- Every call ends: with its response, the handler's error, the loss of its link, or a timeout.
+- An unidentified peer can call only the methods registered with ``open_to_strangers``.
 """
 
 from __future__ import annotations
@@ -34,33 +37,33 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 CALL_BYTES_MAX: Final = 768 * 1024
-"""The largest request or answer: a command or a page of a history with room to spare."""
+"""The largest request or response: comfortably more than a command or a page of history."""
 
-SERVED_AT_ONCE_MAX: Final = 1_000
-"""How many calls of peers may be in the making; the next ones are refused."""
+CONCURRENT_CALLS_MAX: Final = 1_000
+"""Maximum number of peers' calls that are served concurrently. Further calls are refused."""
 
 log = logging.getLogger(__name__)
 
 
 class Link(Protocol):
-    """A connection as far as calls need to know."""
+    """The part of a connection that `Rpc` needs."""
 
     @property
     def peer(self) -> NodeId:
-        """The node at the other end; 0 for a stranger."""
+        """The node at the other end, or 0 for an unidentified peer."""
         ...
 
     @property
     def certified(self) -> str:
-        """Which node the certificate at the other end names; empty without TLS."""
+        """The node name in the other end's certificate. Empty without TLS."""
         ...
 
     def send(self, frame: Frame) -> bool:
-        """Queue a frame; False if it was dropped."""
+        """Queue a frame. Return False if it was dropped."""
         ...
 
     def flush(self) -> None:
-        """Write what is queued."""
+        """Write the queued frames."""
         ...
 
 
@@ -71,74 +74,78 @@ class _Method:
 
 
 class Rpc:
-    """The calls of one node, asked and served."""
+    """The outgoing and incoming calls of one node."""
 
     def __init__(self) -> None:
         self._methods: dict[str, _Method] = {}
-        self._asked: dict[int, tuple[Link, asyncio.Future[Value]]] = {}
+        self._pending: dict[int, tuple[Link, asyncio.Future[Value]]] = {}
         self._serving: set[asyncio.Task[None]] = set()
         self._last_id = 0
 
     def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
-        """Answer calls of ``method`` by ``handler``; a later handler replaces an earlier one."""
+        """Register ``handler`` for ``method``, replacing any earlier handler."""
         self._methods[method] = _Method(handler, open_to_strangers)
 
     async def call(self, link: Link, method: str, body: Value, timeout: float) -> Value:
-        """Ask over ``link``; see `Transport.call` for what is raised."""
+        """Call ``method`` over ``link`` and return the response. See `Transport.call` for the errors."""
         self._last_id += 1
         request_id = self._last_id
-        answer: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
         if not link.send(
             frame_of(Kind.REQUEST, request_id, method, pack_message(body, CALL_BYTES_MAX))
         ):
-            raise Unavailable(f"node {link.peer} takes no more calls just now; try again")
+            raise Unavailable(
+                f"the connection to node {link.peer} is closed or congested; try again"
+            )
         link.flush()
-        self._asked[request_id] = (link, answer)
+        self._pending[request_id] = (link, response)
         try:
             async with asyncio.timeout(timeout):
-                return await answer
+                return await response
         except TimeoutError:
-            raise _no_answer(method, timeout) from None
+            raise _timeout_error(method, timeout) from None
         finally:
-            self._asked.pop(request_id, None)
+            self._pending.pop(request_id, None)
 
-    async def call_here(self, node: NodeId, method: str, body: Value, timeout: float) -> Value:
-        """Ask this node itself; the answer goes through the codec as any other."""
+    async def call_local(self, node: NodeId, method: str, body: Value, timeout: float) -> Value:
+        """Call a handler of this node. Request and response pass through the codec, as in a remote call."""
         served = self._methods.get(method)
         if served is None:
             raise _no_such_call(method)
         try:
             async with asyncio.timeout(timeout):
-                return _as_sent(await served.handler(node, _as_sent(body)))
+                return _round_trip(await served.handler(node, _round_trip(body)))
         except TimeoutError:
-            raise _no_answer(method, timeout) from None
+            raise _timeout_error(method, timeout) from None
 
     def on_reply(self, frame: Frame) -> None:
-        """Hand an answer to the call that waits for it; a late one is dropped."""
+        """Complete the call that a REPLY frame belongs to. A late reply is dropped."""
         request_id, value, error = fields_of(frame, int, object, object)
-        _link, answer = self._asked.get(request_id, (None, None))
-        if answer is None or answer.done():
+        _link, response = self._pending.get(request_id, (None, None))
+        if response is None or response.done():
             return
         if error is not None:
-            answer.set_exception(_error_of(error) if value is None else _described(value))
+            response.set_exception(
+                _error_from_record(error) if value is None else _error_from_fields(value)
+            )
             return
         try:
-            answer.set_result(unpack_message(value))
+            response.set_result(unpack_message(value))
         except (CorruptionError, TypeError):
-            raise PeerError("the peer sent an answer that holds no value") from None
+            raise PeerError("the peer sent a malformed response") from None
 
     def on_request(self, link: Link, frame: Frame) -> None:
-        """Serve a call in a task of its own, or refuse it at once."""
+        """Serve a REQUEST frame in a new task, or refuse it immediately."""
         request_id, name, data = fields_of(frame, int, str, bytes)
         try:
             body = unpack_message(data)
         except CorruptionError:
-            raise PeerError("the peer sent a call that holds no value") from None
+            raise PeerError("the peer sent a malformed request") from None
         method = self._methods.get(name)
         if method is None or (link.peer == NOBODY and not method.open_to_strangers):
             self._reply(link, request_id, _no_such_call(name))
-        elif len(self._serving) >= SERVED_AT_ONCE_MAX:
-            self._reply(link, request_id, Unavailable("too many calls at once; try again"))
+        elif len(self._serving) >= CONCURRENT_CALLS_MAX:
+            self._reply(link, request_id, Unavailable("too many concurrent calls; try again"))
         else:
             task = asyncio.get_running_loop().create_task(
                 self._serve(link, request_id, name, method.handler, body)
@@ -148,14 +155,16 @@ class Rpc:
 
     def link_lost(self, link: Link) -> None:
         """Fail the calls that were sent over ``link``."""
-        for asked_over, answer in self._asked.values():
-            if asked_over is link and not answer.done():
-                answer.set_exception(
-                    ProposalUnknown(f"the connection to node {link.peer} broke before the answer")
+        for call_link, response in self._pending.values():
+            if call_link is link and not response.done():
+                response.set_exception(
+                    ProposalUnknown(
+                        f"the connection to node {link.peer} broke before the response arrived"
+                    )
                 )
 
     async def close(self) -> None:
-        """Stop serving; the calls under way are cancelled."""
+        """Cancel the handlers that are running, and wait for them."""
         tasks = list(self._serving)
         for task in tasks:
             task.cancel()
@@ -172,11 +181,13 @@ class Rpc:
             outcome = error
         except Exception as error:
             log.exception("the handler of %s failed", name)
-            outcome = RaftoralError(f"{name} failed there: {type(error).__name__}; see its log")
+            outcome = RaftoralError(
+                f"{name} failed on the called node: {type(error).__name__}; see its log"
+            )
         self._reply(link, request_id, outcome)
 
     def _reply(self, link: Link, request_id: int, outcome: Value | RaftoralError) -> None:
-        """Send the answer; if the queue is full the caller's timeout speaks."""
+        """Send the reply. If the queue is full, the reply is dropped and the caller times out."""
         try:
             link.send(_reply_frame(request_id, outcome))
         except (LimitExceeded, errors.InvalidInput) as error:
@@ -184,7 +195,7 @@ class Rpc:
         link.flush()
 
 
-def _as_sent(message: Value) -> Value:
+def _round_trip(message: Value) -> Value:
     return unpack_message(pack_message(message, CALL_BYTES_MAX))
 
 
@@ -197,23 +208,25 @@ def _reply_frame(request_id: int, outcome: Value | RaftoralError) -> Frame:
 
 
 def _no_such_call(method: str) -> UsageError:
-    return UsageError(f"there is no call {method!r:.60} for you here")
+    return UsageError(f"there is no call {method!r:.60} that this caller may use")
 
 
-def _no_answer(method: str, timeout: float) -> ProposalUnknown:
-    return ProposalUnknown(f"no answer to {method} within {timeout:g} s; it may still take effect")
+def _timeout_error(method: str, timeout: float) -> ProposalUnknown:
+    return ProposalUnknown(
+        f"no response to {method} within {timeout:g} s; it may still take effect"
+    )
 
 
-# ------------------------------------------------------------------ errors across the wire
+# ------------------------------------------------------------------ encoding errors
 _BY_CODE: Final = errors.plain_kinds()
 
 
-def _described(data: bytes) -> RaftoralError:
-    """Return the error whose fields a peer sent."""
+def _error_from_fields(data: bytes) -> RaftoralError:
+    """Rebuild an error from the fields that a peer sent."""
     try:
         return errors.from_fields(dict(unpack_message(data)))  # type: ignore[arg-type]
     except (CorruptionError, TypeError, ValueError):
-        raise PeerError("the peer sent an error of unknown shape") from None
+        raise PeerError("the peer sent a malformed error") from None
 
 
 def _error_record(error: RaftoralError) -> list[Any]:
@@ -232,8 +245,8 @@ def _error_record(error: RaftoralError) -> list[Any]:
             return [error.code, str(error)]
 
 
-def _error_of(record: object) -> RaftoralError:
-    """Return the error that the handler of a peer up to release 0.3 raised, as the same class."""
+def _error_from_record(record: object) -> RaftoralError:
+    """Rebuild an error, with its class, from the record that releases up to 0.3 send."""
     try:
         match record:
             case [NotLeader.code, int(leader)]:
@@ -248,4 +261,4 @@ def _error_of(record: object) -> RaftoralError:
                 pass
     except CorruptionError:
         pass
-    raise PeerError("the peer sent an error of unknown shape")
+    raise PeerError("the peer sent a malformed error")

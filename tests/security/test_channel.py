@@ -58,7 +58,7 @@ def talk(dialler: Channel, listener: Channel) -> tuple[str, str]:
 
 def test_two_nodes_learn_each_others_names(certificates: Certificates) -> None:
     """Each end knows the other's name once the handshake is over, and bytes arrive as sent."""
-    dialler, listener = certificates.one.dial_node("n2"), certificates.two.answer()
+    dialler, listener = certificates.one.dial_node("n2"), certificates.two.accept()
     assert talk(dialler, listener) == ("", "")
     assert (dialler.peer, listener.peer) == ("n2", "n1")
     data = bytes(range(256)) * 1_000
@@ -76,22 +76,22 @@ def test_two_nodes_learn_each_others_names(certificates: Certificates) -> None:
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "::1", "seed.example", "10.0.0.2"])
 def test_a_host_is_reached_by_any_of_its_names(certificates: Certificates, host: str) -> None:
     """A joiner reaches a node by each host that its certificate names."""
-    assert talk(certificates.one.dial_host(host), certificates.two.answer()) == ("", "")
+    assert talk(certificates.one.dial_host(host), certificates.two.accept()) == ("", "")
 
 
-NO_CERTIFICATE = "it shows no certificate; start it with --tls"
-REFUSED_NAME = "that names another node or host"
+NO_CERTIFICATE = "it presented no certificate; start it with --tls"
+REFUSED_NAME = "which names another node or host"
 
 
 @pytest.mark.parametrize(
     ("dialler", "listener", "told", "tells"),
     [
-        ("one>n1", "two", "not that of 'n1'", REFUSED_NAME),
+        ("one>n1", "two", "is not for 'n1'", REFUSED_NAME),
         ("one>n3", "expired", "expired; issue it a new one", "as expired; issue a new one"),
         ("expired>n2", "two", "as expired; issue a new one", "expired; issue it a new one"),
         ("early>n2", "two", "is not valid yet", "not valid yet; compare the clocks"),
-        ("one>n2", "foreign", "is of another CA", "of another CA than its own"),
-        ("foreign>n1", "one", "is of another CA", "of another CA than its own"),
+        ("one>n2", "foreign", "its certificate is from another CA", "which is from another CA"),
+        ("foreign>n1", "one", "its certificate is from another CA", "which is from another CA"),
         ("one@10.0.0.3", "two", "again with --host 10.0.0.3", REFUSED_NAME),
         ("one@elsewhere", "two", "again with --host elsewhere", REFUSED_NAME),
         ("one@n2.example", "two", "again with --host", REFUSED_NAME),
@@ -106,7 +106,7 @@ def test_who_is_not_trusted(
     near: Tls = getattr(certificates, from_)
     far: Tls = getattr(certificates, listener)
     near_end = near.dial_node(node) if node else near.dial_host(host)
-    far_end = far.answer()
+    far_end = far.accept()
     failed, far_failed = talk(near_end, far_end)
     assert told in failed
     assert tells in far_failed
@@ -115,17 +115,17 @@ def test_who_is_not_trusted(
 
 def test_who_has_no_certificate_is_told_on_the_first_read(certificates: Certificates) -> None:
     """In TLS 1.3 a dialler without certificate believes it is through; its first read says no."""
-    bare, listener = certificates.bare(), certificates.two.answer()
+    bare, listener = certificates.bare(), certificates.two.accept()
     failed, far_failed = talk(bare, listener)
     assert bare.secured
     assert not listener.secured
-    assert "it wants a certificate from this node" in failed
+    assert "it requires a certificate, and this node" in failed
     assert NO_CERTIFICATE in far_failed
 
 
 def test_older_tls_is_refused(certificates: Certificates) -> None:
     """TLS 1.2 gets nowhere, and both ends say so."""
-    bare, listener = certificates.bare(newest=ssl.TLSVersion.TLSv1_2), certificates.two.answer()
+    bare, listener = certificates.bare(newest=ssl.TLSVersion.TLSv1_2), certificates.two.accept()
     assert talk(bare, listener) == ("it does not speak TLS 1.3", "it does not speak TLS 1.3")
 
 
@@ -134,7 +134,7 @@ def test_what_is_no_tls_is_known_by_its_first_byte(
     certificates: Certificates, first: bytes
 ) -> None:
     """A peer that begins with anything but a handshake is told apart at once, at both ends."""
-    for channel in (certificates.two.answer(), certificates.one.dial_node("n2")):
+    for channel in (certificates.two.accept(), certificates.one.dial_node("n2")):
         with pytest.raises(NotTls):
             channel.receive(first)
     refuse_tls(first)
@@ -144,7 +144,7 @@ def test_what_is_no_tls_is_known_by_its_first_byte(
 
 def test_damaged_records_end_the_connection(certificates: Certificates) -> None:
     """One flipped bit in a sealed record is an error with a sentence, and yields no bytes."""
-    dialler, listener = certificates.one.dial_node("n2"), certificates.two.answer()
+    dialler, listener = certificates.one.dial_node("n2"), certificates.two.accept()
     talk(dialler, listener)
     dialler.send(b"x" * 100)
     sealed = bytearray(dialler.outgoing())

@@ -1,7 +1,7 @@
-"""Tokens and revoked certificates, as one node checks and changes them.
+"""Check, create and revoke API tokens, and check and revoke certificates.
 
-A check reads the node's own copy of group 0, so it also works during an election. The rule it keeps: a node that has
-not confirmed its copy for five minutes accepts nothing, because it would not know what was revoked.
+A check reads the node's own replica of group 0, so it also works during an election. A node that has not
+confirmed for five minutes that its replica is current accepts nothing, because it may have missed a revocation.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ CUT_OFF_S: Final = 300.0
 CONFIRM_EVERY_S: Final = 15.0
 CONFIRM_WITHIN_S: Final = 2.0
 VALID_FOR_S: Final = 0.05
-"""How long a check of a token is reused at most, since the group's clock may jump."""
+"""Maximum time for which a token check is cached. It is short because the group's clock may jump."""
 
 
 class Access:
-    """All methods but `just_checked` belong to the node's loop; ``now`` is the clock of group 0."""
+    """A node's access control. ``now`` is group 0's clock. Only `just_checked` may be called off the node's loop."""
 
     def __init__(self, routing: Routing, now: Callable[[], Millis]) -> None:
         self._routing = routing
@@ -41,7 +41,7 @@ class Access:
         self._confirmed_at = self._tried_at = -math.inf
         self._task: asyncio.Task[bool] | None = None
         self._checked: dict[str, tuple[TokenView, int, float]] = {}
-        """The tokens that were just valid: with which index of group 0, and until when that can be relied on."""
+        """Recently validated tokens, each with the applied index of group 0 and the time until which it is cached."""
         routing.serve("access.confirm", self._confirm)
 
     async def add(self, digest: str, name: str, scopes: list[str], lifetime_ms: int) -> TokenView:
@@ -65,58 +65,61 @@ class Access:
         async def confirms(node: NodeId) -> object:
             with suppress(RaftoralError, TimeoutError):
                 async with asyncio.timeout(CONFIRM_WITHIN_S):
-                    is_here = node == self._routing.node
+                    is_local = node == self._routing.node
                     return await (
                         self._confirm()
-                        if is_here
+                        if is_local
                         else self._routing.call(node, "access.confirm", [])
                     )
             return False
 
         nodes = [each.id for each in management.nodes(self._routing.topology)]
-        answers = await asyncio.gather(*map(confirms, nodes))
-        return [node for node, has in zip(nodes, answers, strict=True) if not has]
+        results = await asyncio.gather(*map(confirms, nodes))
+        return [node for node, confirmed in zip(nodes, results, strict=True) if not confirmed]
 
     async def check(self, digest: str) -> TokenView:
-        """Return a valid token; `Unauthenticated` for any other, `Unavailable` if this node cannot know."""
+        """Return the valid token with this digest.
+
+        Raises `Unauthenticated` if there is none, and `Unavailable` if this node is cut off from its cluster.
+        """
         token_id = digest[: tokens.ID_LENGTH]
-        # One that is unknown here may have been made a moment ago, at another node.
+        # An unknown token may have just been created on another node, so catch up first.
         await self._require_recent(
             CUT_OFF_S if tokens.find(self._routing.topology, token_id) else 0
         )
         found = tokens.find(self._routing.topology, token_id)
         if found is None or not compare_digest(found.digest.encode(), digest.encode()):
             raise Unauthenticated(
-                "this cluster does not know the token; `raftoral tokens create` makes one"
+                "the token is unknown to this cluster; create one with `raftoral tokens create`"
             )
         if (view := self._view(found)).state != "valid":
             raise Unauthenticated(
-                f"token {view.id} is {view.state}; `raftoral tokens create` makes a new one"
+                f"token {view.id} is {view.state}; create a new one with `raftoral tokens create`"
             )
         now = self._loop.time()
-        left = min(
+        valid_for = min(
             VALID_FOR_S,
             (found.expires_at - self._now()) / 1_000,
             self._confirmed_at + CUT_OFF_S - now,
         )
-        self._checked[digest] = view, self._routing.applied(MANAGEMENT), now + left
+        self._checked[digest] = view, self._routing.applied(MANAGEMENT), now + valid_for
         return view
 
     def just_checked(self, digest: str) -> TokenView | None:
-        """Return what `check` has just returned, unless that may have changed. Called from any thread.
+        """Return the cached result of `check`, or None if it may be stale. Safe to call from any thread.
 
-        A request is checked up to three times, and each `check` is a trip to the node's loop.
+        A request is checked up to three times, and each `check` costs a round trip to the node's loop.
         """
         view, index, until = self._checked.get(digest, (None, 0, 0.0))
         is_current = index == self._routing.applied(MANAGEMENT) and self._loop.time() < until
         return view if is_current else None
 
     async def check_certificate(self, serial: str) -> None:
-        """Raise as `check` does, for a certificate that TLS has verified."""
+        """Check a certificate that TLS has verified for revocation. Raises the same errors as `check`."""
         await self._require_recent(CUT_OFF_S)
         if serial in tokens.revoked_certificates(self._routing.topology):
             raise Unauthenticated(
-                f"certificate {serial} is revoked; `raftoral certs issue` makes a new one"
+                f"certificate {serial} is revoked; issue a new one with `raftoral certs issue`"
             )
 
     def _view(self, token: tokens.Token) -> TokenView:
@@ -130,23 +133,23 @@ class Access:
     async def _require_recent(self, seconds: float) -> None:
         if self._loop.time() - self._confirmed_at >= seconds and not await self._confirm():
             raise Unavailable(
-                "this node is cut off from its cluster, so it cannot check who asks; use another node, or the Unix "
-                "socket in its data folder"
+                "this node is cut off from its cluster, so it cannot authenticate requests; use another "
+                "node, or the Unix socket in its data folder"
             )
 
     async def _confirm(self) -> bool:
-        """Return whether this node has everything of group 0 that was committed when it was asked."""
-        began = self._loop.time()
+        """Catch up with group 0 through a read barrier, and return whether that succeeded in time."""
+        started_at = self._loop.time()
         try:
             async with asyncio.timeout(CONFIRM_WITHIN_S):
                 await self._routing.barrier(MANAGEMENT)
         except (RaftoralError, TimeoutError):
             return False
-        self._confirmed_at = max(self._confirmed_at, began)
+        self._confirmed_at = max(self._confirmed_at, started_at)
         return True
 
     def tick(self) -> None:
-        """Confirm the copy from time to time, if anything is checked against it."""
+        """Periodically confirm that the replica is current, if tokens or certificates are in use."""
         if self._loop.time() - self._tried_at >= CONFIRM_EVERY_S:
             self._tried_at = self._loop.time()
             self._checked.clear()
@@ -154,6 +157,6 @@ class Access:
                 self._task = self._loop.create_task(self._confirm())
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel the confirmation in flight."""
         if self._task is not None:
             self._task.cancel()

@@ -1,11 +1,11 @@
-"""Notices that this node's disk is an older copy of itself: its peers know what it had stored.
+"""Detect that this node's disk was rolled back to an older copy, using what its peers remember of it.
 
-Every two seconds a node tells its peers the last committed entry that it has of each group, if that changed, and
-they keep it with their copy of the group. It asks each peer for this once, when it first hears of it, and
-compares the answer with its own logs as they were at its start, since the leader fills them up at once. The rule
-it keeps: a node stops only on proof. A committed entry never
-leaves a log, except behind a snapshot; so a log that ends before it, or has another entry there, is not the one
-that had it.
+Every two seconds, a node reports to its peers its last applied entry in each group where that has changed. The
+peers store it with their replica of the group. After a start, the node queries each peer once for these records.
+It compares them with its logs as they were at startup, since the leader refills the logs immediately.
+
+A node stops only on proof. A committed entry never leaves a log except through compaction, so a log that ends
+before that entry, or has a different entry at its index, is not the log that held it.
 """
 
 from __future__ import annotations
@@ -24,68 +24,71 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-TELL_EVERY_TICKS: Final = 8
+REPORT_EVERY_TICKS: Final = 8
 """Two seconds."""
 
 
 class RollbackDetector:
-    """What this node asks its peers about itself, and what it tells them about them."""
+    """Exchanges log positions with peers, and checks their records of this node against its disk."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self._routing = routing
         self._host = host
         self._ticks = 0
-        self._began: dict[GroupId, Index] = {}
-        """Where each log ended when this node started."""
-        self._told: dict[GroupId, Index] = {}
-        self._asked: dict[NodeId, asyncio.Task[None]] = {}
-        self._telling: set[asyncio.Task[None]] = set()
+        self._last_at_start: dict[GroupId, Index] = {}
+        """The last index of each log when this node started."""
+        self._reported: dict[GroupId, Index] = {}
+        self._queries: dict[NodeId, asyncio.Task[None]] = {}
+        self._reports: set[asyncio.Task[None]] = set()
         self._proof: CorruptionError | None = None
-        routing.serve_peer("log.remember", self._remember)
-        routing.serve_peer("log.remembered", self._remembered)
+        routing.serve_peer("log.remember", self._serve_remember)
+        routing.serve_peer("log.remembered", self._serve_remembered)
 
     def tick(self) -> None:
-        """Ask peers that are new, tell all; raise `CorruptionError` once one has given proof."""
+        """Query new peers and report to the others. Raises `CorruptionError` once a peer has proved a rollback."""
         if self._proof is not None:
             raise self._proof
         if not self._ticks:
-            self._began = {g: each.store.last_index() for g, each in self._host.groups.items()}
+            self._last_at_start = {
+                g: each.store.last_index() for g, each in self._host.groups.items()
+            }
         start = asyncio.get_running_loop().create_task
         nodes = [each.id for each in management.nodes(self._routing.topology)]
         peers = [each for each in nodes if self._routing.is_connected(each)]
         for node in peers:
-            if node not in self._asked:
-                self._asked[node] = start(self._ask(node))
+            if node not in self._queries:
+                self._queries[node] = start(self._query(node))
         self._ticks += 1
-        if self._ticks % TELL_EVERY_TICKS == 0 and (news := self._news()):
-            # Who has not answered yet must not take what is stored now for what was stored before.
-            for node in [each for each in peers if self._asked[each].done()]:
-                task = start(self._tell(node, news))
-                self._telling.add(task)
-                task.add_done_callback(self._telling.discard)
+        if self._ticks % REPORT_EVERY_TICKS == 0 and (positions := self._new_positions()):
+            # Skip peers that have not responded to our query yet: they would return this new index, and we would
+            # mistake it for one from before the restart.
+            for node in [each for each in peers if self._queries[each].done()]:
+                task = start(self._report(node, positions))
+                self._reports.add(task)
+                task.add_done_callback(self._reports.discard)
 
     def close(self) -> None:
-        """Stop asking."""
-        for task in (*self._asked.values(), *self._telling):
+        """Cancel the calls in flight."""
+        for task in (*self._queries.values(), *self._reports):
             task.cancel()
 
-    # -------------------------------------------------------------- telling
-    def _news(self) -> list[Value]:
-        """Return group, index and term of the last entry applied, where there is a new one."""
-        news: list[Value] = []
+    # -------------------------------------------------------------- reporting
+    def _new_positions(self) -> list[Value]:
+        """Return [group, index, term] of the last applied entry, for each group where it has changed."""
+        positions: list[Value] = []
         for group, member in self._host.groups.items():
             index = member.store.applied
-            if index != self._told.get(group):
-                self._told[group] = index
-                news.append([group, index, member.store.term(index)])
-        return news
+            if index != self._reported.get(group):
+                self._reported[group] = index
+                positions.append([group, index, member.store.term(index)])
+        return positions
 
-    async def _tell(self, node: NodeId, news: list[Value]) -> None:
+    async def _report(self, node: NodeId, positions: list[Value]) -> None:
         with suppress(RaftoralError):
-            await self._routing.call(node, "log.remember", [news])
+            await self._routing.call(node, "log.remember", [positions])
 
-    async def _remember(self, node: NodeId, news: list[tuple[int, int, int]]) -> Value:
-        for group, index, term in news:
+    async def _serve_remember(self, node: NodeId, positions: list[tuple[int, int, int]]) -> Value:
+        for group, index, term in positions:
             member = self._host.groups.get(GroupId(group))
             if member is None:
                 continue
@@ -95,20 +98,20 @@ class RollbackDetector:
                 member.store.set_acknowledged({**others, node: (Index(index), Term(term))})
         return None
 
-    # -------------------------------------------------------------- asking
-    async def _ask(self, node: NodeId) -> None:
+    # -------------------------------------------------------------- querying
+    async def _query(self, node: NodeId) -> None:
         try:
-            answer = await self._routing.call(node, "log.remembered", [])
+            response = await self._routing.call(node, "log.remembered", [])
         except UsageError:
-            return  # It has an older release, which keeps nothing of the kind.
+            return  # The peer runs an older release, which keeps no such records.
         except RaftoralError:
-            del self._asked[node]
+            del self._queries[node]
             return
-        for group, index, term in cast("list[tuple[int, int, int]]", answer):
+        for group, index, term in cast("list[tuple[int, int, int]]", response):
             self._compare(node, GroupId(group), Index(index), Term(term))
 
-    async def _remembered(self, node: NodeId) -> Value:
-        """Return for each group the entry that ``node`` is known to have: group, index, term."""
+    async def _serve_remembered(self, node: NodeId) -> Value:
+        """Return [group, index, term] of the last entry that ``node`` is known to have, for each group."""
         return [
             [group, *member.store.acknowledged[node]]
             for group, member in self._host.groups.items()
@@ -117,19 +120,19 @@ class RollbackDetector:
 
     def _compare(self, peer: NodeId, group: GroupId, index: Index, term: Term) -> None:
         member = self._host.groups.get(group)
-        began = self._began.get(group)
-        if member is None or not began:
-            return  # It is not in the group any more, or is new there.
+        last_at_start = self._last_at_start.get(group)
+        if member is None or not last_at_start:
+            return  # This node has left the group, or is new to it.
         store = member.store
-        if index > began:
-            there = f"its log ended at {began}"
+        if index > last_at_start:
+            mismatch = f"its log ended at {last_at_start}"
         elif index >= store.first_index() - 1 and store.term(index) != term:
-            there = "its log has another one there"
+            mismatch = "its log has a different entry at that index"
         else:
             return
         self._proof = CorruptionError(
-            f"the data folder of this node is an older copy: node {peer} knows that this node had stored "
-            f"entry {index} of group {group}, but {there}. The node stops, since it could let the cluster "
-            f"forget what was promised. Remove it with `raftoral nodes remove {self._routing.node}`, and "
-            "start it with --join and an empty --data folder"
+            f"the data folder of this node is an older copy: node {peer} recorded that this node had "
+            f"stored entry {index} of group {group}, but {mismatch}. The node is stopping, since it could "
+            "make the cluster lose acknowledged entries. Remove it with `raftoral nodes remove "
+            f"{self._routing.node}`, and start it with --join and an empty --data folder"
         )

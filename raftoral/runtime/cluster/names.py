@@ -1,9 +1,9 @@
-"""Which node has which id, for a transport that checks certificates.
+"""Map node ids to names, for a transport that checks certificates.
 
-Owns what this node has learned beside its own copy of group 0. That copy decides; but a new member
-has none yet, and one that was away for long may be called by a leader that joined meanwhile, and
-only that leader's appends could inform it. So the names that came with the answer to the join, and
-the names that trusted peers give when asked, count too, for ids that group 0 does not know here.
+The local replica of group 0 is authoritative, but not always sufficient. A new member has no replica yet. A node
+that was down for a long time may be dialled by a leader that joined since, and only that leader's appends could
+update it. So for ids that the replica lacks, this module also uses the names from the join response and names
+fetched from trusted peers.
 """
 
 from __future__ import annotations
@@ -24,49 +24,51 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.names")
 
 METHOD: Final = "cluster.names"
-ASK_SECONDS: Final = 1.0
+CALL_TIMEOUT_S: Final = 1.0
 
 
 class Names:
-    """Answers the transport's `name_of`, and asks peers when it cannot."""
+    """Implements the transport's `name_of`, and queries peers about unknown ids."""
 
     def __init__(self, host: Host, transport: Network, learned: dict[NodeId, str]) -> None:
         self._host = host
         self._transport = transport
         self._learned = dict(learned)
-        self._asking: asyncio.Task[None] | None = None
+        self._query_task: asyncio.Task[None] | None = None
         transport.name_of = self.name_of
-        transport.on_unknown = self._ask
-        transport.serve(METHOD, self._tell)
+        transport.on_unknown = self._start_query
+        transport.serve(METHOD, self._serve_names)
 
     def name_of(self, node: NodeId) -> str | None:
-        """Return the name of the node with this id; None if it is not known here."""
+        """Return the name of the node with this id, or None if it is unknown."""
         state = self._host.groups[MANAGEMENT].state
         known = management.node(state, node) or management.gone(state).get(node)
         return known.name if known is not None else self._learned.get(node)
 
     def close(self) -> None:
-        """Stop asking."""
-        if self._asking is not None:
-            self._asking.cancel()
+        """Cancel the query in flight."""
+        if self._query_task is not None:
+            self._query_task.cancel()
 
-    def _ask(self, node: NodeId) -> None:
-        """Ask the peers which node has an id; the transport learns it once a peer knows."""
-        if self._asking is None or self._asking.done():
-            self._asking = asyncio.get_running_loop().create_task(self._ask_peers(node))
+    def _start_query(self, node: NodeId) -> None:
+        """Start querying the peers for the name of ``node``, unless a query is already in flight."""
+        if self._query_task is None or self._query_task.done():
+            self._query_task = asyncio.get_running_loop().create_task(self._query_peers(node))
 
-    async def _ask_peers(self, node: NodeId) -> None:
+    async def _query_peers(self, node: NodeId) -> None:
         for peer in self._transport.connected():
             try:
-                told = await self._transport.call(peer, METHOD, None, ASK_SECONDS)
+                response = await self._transport.call(peer, METHOD, None, CALL_TIMEOUT_S)
             except RaftoralError as error:
-                log.debug("node %d does not tell the names: %s", peer, error)
+                log.debug("cannot fetch the node names from node %d: %s", peer, error)
                 continue
-            self._learned |= {NodeId(each): name for each, name in cast("list[list[Any]]", told)}
+            self._learned |= {
+                NodeId(each): name for each, name in cast("list[list[Any]]", response)
+            }
             if self.name_of(node) is not None:
                 break
         self._transport.names_changed()
 
-    async def _tell(self, _sender: NodeId, _body: Value) -> Value:
+    async def _serve_names(self, _sender: NodeId, _body: Value) -> Value:
         state = self._host.groups[MANAGEMENT].state
         return [[each.id, each.name] for each in management.nodes(state)]

@@ -1,9 +1,8 @@
-"""Asks for the removal of a node, if the cluster can spare it.
+"""Check that the cluster can spare a node, and request its removal.
 
-Owns the check before a removal, not the removal itself: the leaders of the groups do that
-(`raftoral.runtime.cluster.members`), now or later. The rule it keeps: a removal is refused, with what to
-do first, if it would leave a group without a majority that answers, or if a group has none today, which
-it needs to let the node go.
+The leaders of the groups carry out the removal asynchronously (see `raftoral.runtime.cluster.members`). A request
+is refused, with advice, if it would leave a group without a responding majority. It is also refused if a group
+has no such majority now, since the group needs one to remove the node.
 """
 
 from __future__ import annotations
@@ -26,34 +25,36 @@ if TYPE_CHECKING:
 
 
 class Removal:
-    """What one node is asked to have removed."""
+    """Handles requests to remove a node."""
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
 
     async def ask(self, who: int | str, grace: timedelta | None = None) -> NodeId | None:
-        """Have group 0 note that a node is to leave; return its id, None once it has left.
+        """Mark a node as leaving in group 0. Return its id, or None if it has already left.
 
-        Asked again it changes nothing but the ``grace`` of its attempts. Raises `UnknownNode` if there is no such node, `UsageError`
-        if it is the last one, or if a group has no majority or would lose it; `Unavailable` if group 0
-        cannot decide now.
+        Repeating the request changes only the ``grace`` period for the node's attempts. Raises:
+
+        - `UnknownNode` if there is no such node.
+        - `UsageError` if it is the last node, or if a group has no majority or would lose it.
+        - `Unavailable` if group 0 cannot commit now.
         """
-        topology, living = self._routing.topology, self._living()
+        topology, reachable = self._routing.topology, self._reachable()
         try:
             await self._routing.barrier(MANAGEMENT)
         except Unavailable:
             voters = self._routing.voters(MANAGEMENT)
-            raise Unavailable(_undecided(voters, living)) from None
+            raise Unavailable(_no_quorum_message(voters, reachable)) from None
         node = find(topology, who)
-        today = {group: self._routing.voters(group) for group in self._routing.groups()}
-        check_rest(topology, node, living, today)
+        current_voters = {group: self._routing.voters(group) for group in self._routing.groups()}
+        check_quorums(topology, node, reachable, current_voters)
         command = RemoveNode(
-            node, sorted(living), 0 if grace is None else max(1, millis_of(grace))
+            node, sorted(reachable), 0 if grace is None else max(1, millis_of(grace))
         ).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return None if result[1] == "gone" else node
 
-    def _living(self) -> set[NodeId]:
+    def _reachable(self) -> set[NodeId]:
         routing = self._routing
         return {
             each.id
@@ -63,14 +64,14 @@ class Removal:
 
 
 def find(topology: Reader, who: int | str) -> NodeId:
-    """Return the id of a node that is or was in the cluster, by id (also as text) or name."""
+    """Return the id of a current or former node, given its name or its id (as an int or a string)."""
     present = {each.id: each.name for each in management.nodes(topology)}
     known = {each.id: each.name for each in management.gone(topology).values()} | present
     number = int(who) if isinstance(who, int) or (who.isascii() and who.isdecimal()) else 0
     if number in known:
         return NodeId(number)
     for names in (present, known):
-        # The newest first: one that lost its disk came back under its name.
+        # Newest first: a node that lost its disk rejoins under the same name.
         for node, name in reversed(names.items()):
             if name == who:
                 return node
@@ -78,51 +79,51 @@ def find(topology: Reader, who: int | str) -> NodeId:
     raise UnknownNode(f"there is no node {who!r:.60}; the nodes are: {listed}")
 
 
-def check_rest(
+def check_quorums(
     topology: Reader,
     node: NodeId,
-    living: Collection[NodeId],
-    today: Mapping[GroupId, Collection[NodeId]],
+    reachable: Collection[NodeId],
+    current_voters: Mapping[GroupId, Collection[NodeId]],
 ) -> None:
-    """Raise `UsageError` if a group that has the node cannot let it go, or could not decide without it.
+    """Raise `UsageError` if one of the node's groups has no quorum to remove it, or would have none afterwards.
 
-    ``today`` are the voters of the execution groups as they are now.
+    ``current_voters`` maps each execution group to its current voters.
     """
-    for group, voters in today.items():
-        told = management.placed(topology, group)
-        silent = sorted(set(voters) - set(living))
-        if told is not None and node in told[1] and 2 * len(silent) >= len(voters):
+    for group, voters in current_voters.items():
+        placement = management.placed(topology, group)
+        silent = sorted(set(voters) - set(reachable))
+        if placement is not None and node in placement[1] and 2 * len(silent) >= len(voters):
             raise UsageError(
-                f"node {node} cannot leave group {group} now: of its voters {_listed(voters)}, "
-                f"{_listed(silent)} do not answer, which is too many to decide anything. Start enough of "
-                "them that a majority runs, then try again. If their data is lost for ever, see `raftoral "
-                "recover --help`"
+                f"node {node} cannot leave group {group} now, because the group has no majority: of its "
+                f"voters {_join_ids(voters)}, {_join_ids(silent)} do not respond. Start enough of them to "
+                "form a majority, then try again. If their data is permanently lost, see `raftoral recover "
+                "--help`"
             )
     if node not in management.staying(topology):
-        return  # That was checked when it was asked first.
+        return  # It is already leaving, so the rest was checked by the first request.
     before = management.groups(topology)
-    for group, rest in management.after_removal(topology, node, living).items():
+    for group, remaining in management.after_removal(topology, node, reachable).items():
         if group != MANAGEMENT and node not in before[group]:
             continue
-        silent = sorted(set(rest) - set(living))
-        if rest and 2 * len(silent) >= len(rest):
+        silent = sorted(set(remaining) - set(reachable))
+        if remaining and 2 * len(silent) >= len(remaining):
             raise UsageError(
-                f"without node {node}, group {group} would be nodes {_listed(rest)}, of which "
-                f"{_listed(silent)} do not answer: too few to decide anything. Start them, or remove "
+                f"without node {node}, group {group} would be nodes {_join_ids(remaining)}, of which "
+                f"{_join_ids(silent)} do not respond, so it would have no majority. Start them, or remove "
                 "them first"
             )
 
 
-def _undecided(voters: Collection[NodeId], living: Collection[NodeId]) -> str:
-    """Return why group 0 decides nothing now, and what to do about it."""
-    silent = sorted(set(voters) - set(living))
+def _no_quorum_message(voters: Collection[NodeId], reachable: Collection[NodeId]) -> str:
+    """Explain why group 0 cannot commit, and what to do about it."""
+    silent = sorted(set(voters) - set(reachable))
     if 2 * len(silent) < len(voters):
-        return "group 0 has no leader just now; try again"
+        return "group 0 currently has no leader; try again"
     return (
-        f"group 0 cannot decide: of its voters {_listed(voters)}, {_listed(silent)} do not answer. "
-        "Start enough of them that a majority runs, then try again"
+        f"group 0 has no majority: of its voters {_join_ids(voters)}, {_join_ids(silent)} do not "
+        "respond. Start enough of them to form a majority, then try again"
     )
 
 
-def _listed(nodes: Collection[NodeId]) -> str:
+def _join_ids(nodes: Collection[NodeId]) -> str:
     return " and ".join(str(node) for node in sorted(nodes)) or "none"

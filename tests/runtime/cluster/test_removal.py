@@ -7,7 +7,7 @@ import pytest
 from raftoral.errors import UsageError
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines import management
-from raftoral.runtime.cluster.removal import check_rest
+from raftoral.runtime.cluster.removal import check_quorums
 from tests.machines.test_management import Zero
 
 
@@ -23,14 +23,15 @@ def test_no_node_is_removed_from_a_group_that_can_decide_nothing() -> None:
     def ask(node: int, *living: int) -> None:
         alive = [NodeId(each) for each in living]
         voters = {group: [NodeId(each) for each in members] for group, members in today.items()}
-        check_rest(zero.state, NodeId(node), alive, voters)
+        check_quorums(zero.state, NodeId(node), alive, voters)
 
     ask(3, 1, 2, 4, 5, 6)
     for _ in range(2):
         with pytest.raises(UsageError) as refused:
             ask(3, 1, 4, 5, 6)
         assert str(refused.value).startswith(
-            "node 3 cannot leave group 1 now: of its voters 1 and 2 and 3, 2 and 3 do not answer"
+            "node 3 cannot leave group 1 now, because the group has no majority: "
+            "of its voters 1 and 2 and 3, 2 and 3 do not respond"
         )
         zero.remove(3, 1, 4, 5, 6)  # Asked again, while it is leaving.
     assert management.leaving(zero.state) == [3]
