@@ -1,8 +1,7 @@
-"""How a history grows, and what the end of a run means to all that belongs to it.
+"""Append events to a run's history, enforce its size limits, and end runs.
 
-Owns the bounds of a history and the one place where a run ends. An *arrival* is an event that the
-group itself appends; it makes a settlement that is under way stale, so its owner works it out
-again.
+Every run ends through `ended`. An *arrival* is an event that the group appends itself. It makes any settlement in
+flight stale, so the owner has to build that settlement again.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ if TYPE_CHECKING:
 
 
 def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded | None:
-    """Return the end that a run gets instead of events, of ``size`` bytes, for which there is no room.
+    """Return the `RunEnded` to append instead of ``events`` (``size`` bytes) if they exceed the hard limit.
 
-    A compensation has room always: what was done is taken back however long that takes.
+    The hard limit is twice the normal one. Compensations are exempt, so that a saga can always finish.
     """
     if (
         run.length + len(events) <= 2 * history.HISTORY_EVENTS_MAX
@@ -35,7 +34,7 @@ def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded |
 
 
 def grow(step: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
-    """Append events to ``old``, which makes it ``run``; store it and emit the events."""
+    """Append ``events`` to ``run``, store it in place of ``old`` and emit `Settled`; return the stored run."""
     grown = runs.append(step.txn, run, history.in_history(events), step.now)
     if not grown.warned and not is_short(grown.length, grown.size):
         grown = grown._replace(warned=True)
@@ -56,24 +55,24 @@ def _full(run: Run) -> bool:
 
 
 def is_short(length: int, size: int) -> bool:
-    """Return whether a history of so many events and bytes is within a quarter of its bounds."""
+    """Return whether a history of ``length`` events and ``size`` bytes is within a quarter of its limits."""
     return 4 * length <= history.HISTORY_EVENTS_MAX and 4 * size <= history.HISTORY_BYTES_MAX
 
 
 def arrive(step: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
-    """Append what reached a live run from outside, however long its history is."""
+    """Append an external event to a live run, regardless of the history's limits."""
     return grow(step, old, run, [encode(event, floats=True)])
 
 
 def finish(step: CommandContext, run: Run, event: RunEnded) -> Run:
-    """End a run by the group itself."""
+    """End a run on the group's initiative, without a settlement from its owner."""
     return grow(step, run, ended(step, run, event), [encode(event)])
 
 
 def ended(step: CommandContext, run: Run, event: RunEnded) -> Run:
-    """Return the run as its end leaves it, and clear what only a live run has.
+    """Return the run's record as ended, and clear the state that only a live run needs.
 
-    A run that did not complete keeps its mailboxes: retried, it finds what it had not taken.
+    A run that did not complete keeps its mailboxes, so that a retry still receives the unread messages.
     """
     mail = (b"m/", b"u/") if event.status == "completed" else ()
     keyspace.clear_sections(step.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))

@@ -1,6 +1,7 @@
-"""Which nodes owned a run, and who asked it for what. Both are kept beside the history, so its bytes stay.
+"""A run's audit trail: the nodes that owned it, and the users who changed it.
 
-Release 0.2 keeps neither. So that members of both releases have equal states, a group keeps owners only after `KeepOwners`.
+Both lists are stored outside the history, so they do not affect its bytes. Release 0.2 stores neither. To keep
+the states of mixed releases equal, a group records owners only after `KeepOwners`.
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ if TYPE_CHECKING:
 
 KEEPS_OWNERS: Final = keyspace.count_key("owners")
 KEPT: Final = 32
-"""How many owners and how many actions a run remembers: the newest."""
+"""How many of the most recent owners, and of the most recent actions, are kept per run."""
 
 
 def keep_owners(step: CommandContext, _command: object) -> Result:
-    """Keep the owners of runs from now on."""
+    """Start recording the owners of runs."""
     step.txn.put(KEEPS_OWNERS, b"\1")
     return ["ok"]
 
 
 def owners(reader: Reader, run: Run) -> list[Any]:
-    """Return ``[position, node, at]`` for each owner of a run, the present one last."""
+    """Return ``[position, node, at]`` for each owner of a run, the current owner last."""
     data = reader.get(keyspace.run_prefix(run.id) + b"o")
     return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
 
 
 def note_owner(txn: Transaction, new: Run, old: Run) -> None:
-    """Note that a run has another owner or another history. A run with one owner stores nothing."""
+    """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
     if txn.get(KEEPS_OWNERS) is None:
         return
     is_anew = new.keys != old.keys
@@ -49,12 +50,12 @@ def note_owner(txn: Transaction, new: Run, old: Run) -> None:
 
 
 def actions(reader: Reader, run_id: str) -> list[Any]:
-    """Return ``[at, who, what]`` for each request that changed a run and had a name, the oldest first."""
+    """Return ``[at, who, what]`` for each change that a named user made to a run, oldest first."""
     data = reader.get(keyspace.run_prefix(run_id) + b"b")
     return [] if data is None else unpack_record(data)
 
 
 def note_action(step: CommandContext, run_id: str, who: str, what: str) -> None:
-    """Note who has just changed a run."""
+    """Record that ``who`` has just changed a run."""
     found = [*actions(step.txn, run_id), [step.now, who[:200], what]]
     step.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))

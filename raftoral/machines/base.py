@@ -1,8 +1,8 @@
-"""What every replicated state machine is.
+"""The interface between a Raft log and the state machine that it drives.
 
-Owns the protocol between a log and its state. A machine never reads a clock, a file or another
-group, and keeps no state outside the transaction it is given. The rule it keeps: `apply` is total
-and a function of its arguments alone, so every member ends in the same state with the same answers.
+A machine never reads a clock, a file or another group, and keeps no state outside the transaction that it is
+given. `apply` accepts any input and depends only on its arguments, so all members reach the same state and return
+the same results.
 """
 
 from __future__ import annotations
@@ -17,33 +17,33 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 Result: TypeAlias = list[Any]
-"""The answer to one command, a plain record: ``["ok", ...]`` or ``["refused", code, message]``."""
+"""The result of one command, as a plain record: ``["ok", ...]`` or ``["refused", code, message]``."""
 
 Event: TypeAlias = Any
-"""What a command caused: a frozen dataclass of the machine. Its carrier knows `Unreadable` only."""
+"""A notification that `apply` emits, as a frozen dataclass. The group's host interprets only `Unreadable`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """The event of a command that a newer release wrote: its carrier stops, and keeps nothing of it."""
+    """Emitted for a command that a newer release wrote. The host discards the command's writes and stops."""
 
     what: str
 
 
 class StateMachine(Protocol):
-    """One kind of group's state and how commands change it."""
+    """The state transitions of one kind of group."""
 
     def apply(
         self, index: Index, at: Millis, command: bytes, txn: Transaction
     ) -> tuple[Result, Sequence[Event]]:
-        """Apply one committed command; return its answer and what happened.
+        """Apply one committed command; return its result and the events that it caused.
 
-        ``at`` is the group's clock as the leader stamped it, never less than in an earlier entry.
-        A bad or stale command is an answer, never an exception: an exception is a broken
-        invariant and stops the node.
+        ``at`` is the leader's timestamp for the entry, never earlier than that of a previous entry. An invalid or
+        stale command produces a refusal, never an exception. An exception means a broken invariant and stops the
+        node.
         """
         ...
 
     def clock(self, reader: Reader) -> Millis:
-        """Return the last stamp that was applied; 0 before the first."""
+        """Return the timestamp of the last applied entry; 0 before the first."""
         ...

@@ -1,8 +1,7 @@
-"""Steps that an external system completes with a token: opened, kept alive, completed or timed out.
+"""Callbacks: steps that an external system completes by presenting a token.
 
-A token names its run and step and holds a secret, so its holder can complete that step and no
-other. The rule it keeps: a callback is completed once; the same completion again is
-accepted, another one is rejected.
+A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A
+callback is completed only once: repeating the same completion succeeds, and a different one is rejected.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ if TYPE_CHECKING:
 SECRET_BYTES: Final = 16
 
 TIMEOUT, SILENCE = "Timeout", "HeartbeatTimeout"
-"""The names of the failures that an owner may settle a callback with."""
+"""The names of the only failures with which an owner may settle a callback."""
 
 
 # ------------------------------------------------------------------ tokens
 @dataclass(frozen=True, slots=True)
 class Token:
-    """What a token says; ``secret`` has 16 random bytes."""
+    """The contents of a callback token. ``secret`` is 16 random bytes."""
 
     run_id: RunId
     generation: int
@@ -48,10 +47,10 @@ class Token:
     secret: bytes
 
     def encode(self) -> str:
-        """Return the token as text of small letters and digits.
+        """Return the token as a string of lower-case letters and digits.
 
-        It begins with ``rcb9``, and a ``9``, which base32 does not have, stands before the secret. So
-        `history.without_secrets` finds tokens wherever they are.
+        It starts with ``rcb9``, and another ``9`` (not a base32 digit) precedes the secret. This lets
+        `history.without_secrets` find tokens anywhere in a value.
         """
         return f"rcb9{_text(pack_record([self.run_id, self.generation, self.path]))}9{_text(self.secret)}"
 
@@ -65,7 +64,7 @@ def _bytes(text: str) -> bytes:
 
 
 def token_of(text: str) -> Token:
-    """Return what a token says; `Refused` if it is not valid."""
+    """Parse a token; raise `Refused` if it is invalid."""
     try:
         if "9" not in text:
             return _legacy_token(text)
@@ -73,7 +72,7 @@ def token_of(text: str) -> Token:
         match unpack_record(_bytes(head)):
             case [str(run_id), int(generation), str(path)] if type(generation) is int:
                 token = Token(RunId(run_id), generation, path, _bytes(secret))
-                # One callback has one token: what only decodes to the same is another text.
+                # Accept only the canonical spelling, so that each callback has exactly one token.
                 if token.encode() == text and len(token.secret) == SECRET_BYTES:
                     return token
     except (CorruptionError, Base32Error, ValueError):
@@ -82,7 +81,7 @@ def token_of(text: str) -> Token:
 
 
 def _legacy_token(text: str) -> Token:
-    """Return what a token of commit a8fbda7 says, which is one record with the secret inside."""
+    """Parse a token of commit a8fbda7: a single record that includes the secret."""
     match unpack_record(data := _bytes(text)):
         case [str(run_id), int(generation), str(path), bytes(secret)] if (
             type(generation) is int and len(secret) == SECRET_BYTES and _text(data) == text
@@ -95,10 +94,10 @@ def _legacy_token(text: str) -> Token:
 # ------------------------------------------------------------------ records
 @dataclass(frozen=True, slots=True)
 class Open:
-    """A callback as its group keeps it.
+    """The stored state of a callback.
 
-    ``due`` and ``beat`` are its limits, 0 for none, ``beaten_at`` when its holder was last heard of.
-    ``outcome`` is the digest of what it was completed with, empty while it waits.
+    ``due`` is its deadline and ``beat`` its heartbeat timeout; 0 means none. ``beaten_at`` is the time of the
+    last heartbeat. ``outcome`` is the digest of its completion, or empty while it is pending.
     """
 
     token: bytes
@@ -108,7 +107,7 @@ class Open:
     outcome: bytes = b""
 
     def overdue(self, now: Millis) -> str:
-        """Return the name of the failure that it is due for, empty for none."""
+        """Return the name of the timeout that has expired at ``now``, or an empty string."""
         if self.due and now >= self.due:
             return TIMEOUT
         if self.beat and now >= self.beaten_at + self.beat:
@@ -117,7 +116,7 @@ class Open:
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> Open | None:
-    """Return the callback of a step, done or not; None if it was never opened."""
+    """Return a step's callback, pending or completed; None if it was never opened."""
     data = reader.get(keyspace.callback_key(run_id, path))
     return None if data is None else Open(*unpack_record(data))
 
@@ -131,21 +130,21 @@ def _digest(ok: bool, value: Value) -> bytes:
 
 
 def note_opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
-    """Keep a callback that stands in a history."""
+    """Store the record for a `CallbackOpened` event."""
     record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, step.now)
     _put(step.txn, run.id, event.path, record)
 
 
 def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
-    """Keep what a callback was completed with, so that the same again is known."""
+    """Store the digest of a callback's completion, so that a duplicate can be recognized."""
     record = find(txn, run.id, event.path)
     if record is not None:
         _put(txn, run.id, event.path, replace(record, outcome=_digest(event.ok, event.value)))
 
 
-# ------------------------------------------------------------------ the owner's side
+# ------------------------------------------------------------------ commands from the owner
 def opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
-    """Open a callback; its token has to be one of this very step."""
+    """Open a callback, after checking that the token belongs to this step."""
     token = token_of(event.token)
     if (token.run_id, token.generation, token.path) != (run.id, run.generation, event.path):
         raise UsageError(f"the token of `{event.path}` belongs to another step")
@@ -155,7 +154,7 @@ def opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
 
 
 def timed_out(step: CommandContext, run: Run, event: CallbackEnded) -> None:
-    """Complete a callback because its time is up; the group looks whether it is."""
+    """Fail a callback with a timeout, after checking on the group's clock that it has expired."""
     record = find(step.txn, run.id, event.path)
     if record is None or record.outcome:
         raise Refused("stale", f"no callback `{event.path}` waits")
@@ -168,9 +167,9 @@ def timed_out(step: CommandContext, run: Run, event: CallbackEnded) -> None:
     note_done(step.txn, run, event)
 
 
-# ------------------------------------------------------------------ the holder's side
+# ------------------------------------------------------------------ commands from the token's holder
 def complete(step: CommandContext, command: commands.CompleteCallback) -> Result:
-    """Complete a callback, once."""
+    """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _of_token(step, command.token)
     value = canonical(command.value, "what completes a callback")
     check_sealed(run, value)
@@ -188,7 +187,7 @@ def complete(step: CommandContext, command: commands.CompleteCallback) -> Result
 
 
 def beat(step: CommandContext, command: commands.BeatCallback) -> Result:
-    """Note that the holder of a token was heard of."""
+    """Record a heartbeat from the token's holder."""
     run, path, record = _of_token(step, command.token)
     _check_waits(run, path, record)
     _put(step.txn, run.id, path, replace(record, beaten_at=step.now))

@@ -1,7 +1,7 @@
-"""A run's children and its parent: which run asked for which, and what happens at the end of one.
+"""Parent and child runs: start a child, report its end to the parent, and apply its close policy.
 
-Owns the records of the children that a run waits for or will close. The rule it keeps: a child is
-requested once and its end is taken once, however often either message comes.
+A parent keeps a record of each child that it awaits or will close. Messages between groups can be duplicated, but
+a child is requested only once and its end is recorded only once.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """What asked for a run: the step ``path`` of a run, or (no path) a schedule.
+    """The parent of a run: step ``path`` of run ``id``, or schedule ``id`` if ``path`` is empty.
 
-    ``awaited``: it wants to learn the end. ``asked`` is the log index of the request: a new run
-    with the id of a forgotten run must not get the end of the old run's child.
+    ``awaited`` is true if the parent waits for the child's end. ``asked`` is the log index of the request. It
+    keeps a new run that reuses the id of a purged run from receiving the end of the old run's child.
     """
 
     id: str
@@ -41,16 +41,16 @@ class Parent:
     asked: Index
 
     def encode(self) -> bytes:
-        """Return the bytes that travel with a start."""
+        """Return the encoding that `StartRun.parent` carries."""
         return pack_record(astuple(self))
 
     def child(self) -> RunId:
-        """Return the id that a child of this step has."""
+        """Return the run id of this step's child."""
         return RunId(f"{self.id}/{self.generation}/{self.path}")
 
 
 def parent_of(data: bytes) -> Parent | None:
-    """Return the parent in packed bytes, None for no bytes; `UsageError` if they are invalid."""
+    """Decode a `Parent`; return None for empty bytes, and raise `UsageError` for invalid ones."""
     if not data:
         return None
     try:
@@ -69,7 +69,7 @@ def parent_of(data: bytes) -> Parent | None:
 
 # ------------------------------------------------------------------ the child's side
 def tell(step: CommandContext, run: Run, event: RunEnded) -> Run:
-    """Post the end of a run to the parent that awaits it; return the run as it is then."""
+    """Post a run's end to its parent, if the parent awaits it; return the updated run."""
     parent = parent_of(run.parent)
     if parent is None or not parent.awaited:
         return run
@@ -80,7 +80,7 @@ def tell(step: CommandContext, run: Run, event: RunEnded) -> Run:
         pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX),
     )
     if len(data) > VALUE_BYTES_MAX:
-        # It just fitted into an event of this run, but need not fit into one of its parent.
+        # The result fitted into this run's last event, but may be too large for an event of the parent.
         message = (
             f"the result takes {len(data):,} bytes; a call is answered with {VALUE_BYTES_MAX:,}"
         )
@@ -98,7 +98,7 @@ def _news(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
 
 
 def refusal(begin: Begin, failure: Failure) -> Command | None:
-    """Return this group's command after a start was rejected permanently; None if it needs none."""
+    """Return the command that reports a permanently rejected start to the parent; None if no parent awaits it."""
     parent = parent_of(begin.parent)
     if parent is None or not parent.awaited:
         return None
@@ -108,7 +108,7 @@ def refusal(begin: Begin, failure: Failure) -> Command | None:
 # ------------------------------------------------------------------ the parent's side
 @dataclass(frozen=True, slots=True)
 class Child:
-    """A child as its parent knows it: ``begin`` is the message that starts it."""
+    """A parent's record of a child. ``begin`` is the number of the outbox message that starts it."""
 
     id: RunId
     close: str
@@ -118,13 +118,13 @@ class Child:
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
-    """Return the child that a step awaits or will close, or None."""
+    """Return the child that a step awaits or will close; None if there is none."""
     data = reader.get(keyspace.child_key(run_id, path))
     return None if data is None else Child(*unpack_record(data))
 
 
 def ask(step: CommandContext, run: Run, event: ChildRequested) -> Run:
-    """Post the start of a child, once for each step."""
+    """Post the message that starts a child. Each step may request only one child."""
     parent = Parent(run.id, run.keys, event.path, not event.detached, step.index)
     if event.id != parent.child() or not event.path or event.version < 0:
         raise UsageError(f"the child of step `{event.path}` is {parent.child()}, not {event.id}")
@@ -145,7 +145,7 @@ def ask(step: CommandContext, run: Run, event: ChildRequested) -> Run:
 
 
 def ask_again(step: CommandContext, run_id: RunId) -> None:
-    """Post the starts of a run's open children once more, if they were dealt with."""
+    """Post the start of each open child again, unless that message is still in the outbox."""
     lost = {
         path: child
         for path, child in open_children(step.txn, run_id)
@@ -165,7 +165,7 @@ def ask_again(step: CommandContext, run_id: RunId) -> None:
 
 
 def leave(step: CommandContext, run: Run, path: str) -> None:
-    """Close a child that its parent no longer waits for, by its policy; its end is then dropped."""
+    """Apply the close policy to a child that its parent no longer awaits. The child's end will be ignored."""
     child = find(step.txn, run.id, path)
     if child is None:
         return
@@ -175,14 +175,14 @@ def leave(step: CommandContext, run: Run, path: str) -> None:
 
 
 def leave_all(step: CommandContext, run: Run) -> None:
-    """Close the children of a run that ends or begins again."""
+    """Close all open children of a run that ends or continues as new."""
     prefix = keyspace.child_key(run.id, "")
     for key in [key for key, _ in step.txn.scan(prefix)]:
         leave(step, run, key[len(prefix) :].decode())
 
 
 def settle(step: CommandContext, run: Run, path: str) -> None:
-    """Forget a child whose end is taken; what asks for its start is not needed any more."""
+    """Remove the record of a child that has ended, and its start message if that is still in the outbox."""
     child = find(step.txn, run.id, path)
     assert child is not None, "the end of a child that is not open"
     step.txn.delete(keyspace.child_key(run.id, path))
@@ -190,7 +190,7 @@ def settle(step: CommandContext, run: Run, path: str) -> None:
 
 
 def awaited(reader: Reader, command: commands.ChildEnded) -> bool:
-    """Return whether the step that a child's end is for still awaits that very child."""
+    """Return whether the parent's step still awaits exactly the child whose end ``command`` reports."""
     child = find(reader, command.parent_id, command.path)
     return child is not None and child.awaited and child.asked == command.asked
 

@@ -1,7 +1,8 @@
-"""What a command is as bytes: a record ``[tag, field, ...]``, checked field by field when read.
+"""Encode and decode commands. A command is a record ``[tag, field, ...]``, validated field by field when read.
 
-So `apply` meets well-formed commands only; damaged bytes become a refusal, equal on every node. What is
-well-formed and unknown was written by a newer release, whose nodes do not refuse it: here the node must stop.
+`apply` therefore sees only well-formed commands, and damaged bytes produce the same refusal on every node. A
+well-formed but unknown command was written by a newer release, whose nodes will apply it. This node cannot refuse
+it without diverging from them, so it must stop.
 """
 
 from __future__ import annotations
@@ -34,18 +35,19 @@ K = TypeVar("K")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def command(kind: type[K]) -> type[K]:
-    """Make a class a kind of command: a dataclass whose objects nobody changes.
+    """Class decorator for commands: a dataclass whose instances are treated as immutable.
 
-    `Command` has what `dataclass` would compile anew for each of fifty kinds, at each start of a process.
+    Equality, hashing and ``repr`` come from `Command`. Otherwise `dataclass` would compile them for each of some
+    fifty classes whenever a process starts.
     """
     return dataclass(slots=True, eq=False, repr=False)(kind)
 
 
 class Command:
-    """One command; subclasses name their tag and declare their fields in order.
+    """Base class of commands. A subclass sets `tag` and declares its fields in their stored order.
 
-    Fields at the end that have their defaults are left out, so that a node of an earlier release can
-    read a command whose new fields say nothing new.
+    Trailing fields with default values are omitted from the encoding, so that an older release can read any
+    command that does not use the newer fields.
     """
 
     __slots__ = ()
@@ -67,7 +69,7 @@ class Command:
         return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in pairs)})"
 
     def encode(self) -> bytes:
-        """Return the bytes that stand in the log; `UsageError` for halves of characters."""
+        """Return the bytes for the log; raise `UsageError` if a string contains a lone surrogate."""
         kind: Any = type(self)
         record_of, defaults = _writing(kind)
         record = record_of(self)
@@ -86,13 +88,13 @@ class Command:
 
 @cache
 def _writing(kind: Any) -> tuple[Callable[[Command], tuple[Any, ...]], tuple[Any, ...]]:
-    """Return what makes the whole record of a command of this kind, and `_defaults`."""
+    """Return a function that builds the full record of a ``kind`` command, and the `_defaults` of that class."""
     names = kind.__match_args__
     return attrgetter("tag", *names) if names else lambda each: (each.tag,), _defaults(kind)
 
 
 def _defaults(kind: Any) -> tuple[Any, ...]:
-    """Return the defaults of the fields that have one, the last field first."""
+    """Return the defaults of the trailing optional fields, last field first."""
     found = []
     for each in reversed(fields(kind)):
         if each.default is each.default_factory is MISSING:
@@ -102,33 +104,32 @@ def _defaults(kind: Any) -> tuple[Any, ...]:
 
 
 def _base(hint: Any) -> Any:
-    """Return what a field's type is in a record: a plain type, or a tuple of one for a list."""
+    """Return a field's type as stored: a plain type, or ``(item_type,)`` for a list."""
     if get_origin(hint) is list:
         return (_base(get_args(hint)[0]),)
     return hint if hint is NodeId else getattr(hint, "__supertype__", hint)
 
 
 class Decoder:
-    """Reads commands of some kinds, each known by its tag."""
+    """Decodes a given set of command classes by their tags."""
 
     def __init__(self, kinds: Iterable[type[Command]]) -> None:
         self._kinds = {kind.tag: (kind, _types(kind), _needed(kind)) for kind in kinds}
         self._readers: dict[bytes, tuple[type[Command], Callable[[bytes], Any]]] = {}
-        """For each head seen, which is a number of fields and a tag: a reader that checks while it reads."""
+        """A validating decoder for each header seen so far. A header is the field count and the tag."""
 
     def decode(self, data: bytes) -> Command:
-        """Return the command of log bytes; `UsageError` if they hold none.
+        """Decode a command from the log; raise `UsageError` if the bytes are not a valid command.
 
-        Fields with a default may be missing at the end: entries are read that were written before
-        there were such fields. Raises `ReleaseTooOld` for a command that has a tag or a field more than
-        this release knows.
+        Trailing fields with defaults may be absent, as in entries written before those fields existed. Raises
+        `ReleaseTooOld` for a tag or an extra field that this release does not know.
         """
         head = data[: 2 + (data[1] & 0x1F)] if len(data) > 1 else b""
         if (known := self._readers.get(head)) is not None:
             try:
                 return known[0](*known[1](data)[1:])
             except UNREADABLE:
-                pass  # The general way says what is wrong.
+                pass  # The slow path below reports what is wrong.
         try:
             tag, *values = unpack_record(data)
             kind, types, needed = self._kinds[tag]
@@ -154,12 +155,12 @@ def _types(kind: type[Command]) -> list[Any]:
 
 
 def _needed(kind: type[Command]) -> int:
-    """Return how many fields have no default."""
+    """Return the number of fields without a default."""
     return sum(each.default is each.default_factory is MISSING for each in fields(kind))
 
 
 def _checked(kind: Any) -> Any:
-    """Return the type by which a reader accepts what `_fits` does."""
+    """Return the type that makes a `record_reader` accept the same values as `_fits`."""
     if isinstance(kind, tuple):
         return bounded(GenericAlias(list, _checked(kind[0])), max_length=ITEMS_MAX)
     if kind is NodeId or kind is int:
@@ -171,5 +172,5 @@ def _fits(value: Any, kind: Any) -> bool:
     if isinstance(kind, tuple):
         return type(value) is list and all(_fits(each, kind[0]) for each in value)
     if kind is NodeId:
-        return type(value) is int and 0 <= value < 2**32  # Ids stand in keys with four bytes.
+        return type(value) is int and 0 <= value < 2**32  # Keys store node ids in four bytes.
     return type(value) is kind and (kind is not int or 0 <= value <= INT_MAX)

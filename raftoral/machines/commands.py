@@ -1,9 +1,10 @@
-"""Every command that may stand in a log. Each says what makes repeating it safe.
+"""Every command that can appear in a log. Each docstring says why a duplicate is harmless.
 
-A new field comes last and has a default, which older entries are read with. ``request`` is the id of
-a user's request, empty for none: with it a copy changes nothing more, however late it comes
-(`raftoral.machines.deduplication`). What users bring (inputs, payloads, results) is packed; times are
-milliseconds on a group's clock.
+Add a new field last and give it a default, which applies when older entries are read.
+
+Conventions: ``request`` is the id of a user's request, or empty. A command with such an id takes effect only
+once, however late a duplicate arrives (`raftoral.machines.deduplication`). User values (inputs, payloads,
+results) are packed bytes. Times are milliseconds on the group's clock.
 """
 
 from __future__ import annotations
@@ -34,39 +35,46 @@ JOIN, REJECT, RETRY_FAILED = "join", "reject", "retry_failed"
 POLICIES: Final = (JOIN, REJECT, RETRY_FAILED)
 
 RESUME, RESUME_ANEW = "resume", "resume_anew"
-"""The policies of a parent that was retried: its child goes on if it ended and did not complete; the
-second gives new idempotency keys to what it attempts.
+"""Start policies used by a retried parent: a child that ended without completing is retried too.
+
+With `RESUME_ANEW`, the child's further attempts also use new idempotency keys.
 """
 
 ANY_REVISION: Final = Index(0)
 
 RETENTION_MS: Final = Millis(7 * 86_400_000)
-"""How long the history and the result of a run are kept after its end."""
+"""How long a run's history and result are kept after it ends."""
 
 ID_RETENTION_MS: Final = Millis(30 * 86_400_000)
-"""How long its id is taken after its end."""
+"""How long a run's id stays reserved after it ends."""
 
 
-# ------------------------------------------------------------------ groups 1..n: a run's life
+# ------------------------------------------------------------------ groups 1..n: the lifecycle of a run
 @command
 class StartRun(Command):
-    """Begin a run; ``policy`` says what happens if the id is taken.
+    """Start a run.
 
-    ``join``: the same workflow with the same input is joined, anything else refused. ``reject``:
-    any run refuses. ``retry_failed``: a run that ended and did not complete is replaced by a new
-    one of the next generation; any other is joined. ``catalog_index`` is the index of group 0 that
-    knew the definition. ``parent`` is empty, or what asked for the run (`children.Parent`); only
-    then may the id hold slashes. ``search`` names the cells that lists may ask for. ``request``
-    names this very request of a user, empty for none. ``owner`` is the node that is to own the run:
-    the leader of its group, since what it settles has the shortest way; 0 if that is not known.
-    ``retention`` says how long history and result are kept after the end, ``id_retention`` how long
-    the id stays taken, which is never shorter. With a ``queue`` the run waits there, as ``key`` and with
-    ``priority``, before it begins. ``rules`` are those that the run follows (`raftoral.replay.rules`).
-    ``restored``: a lost cluster may have started this run already (`raftoral.machines.restored_runs`).
-    ``thorough`` is as in `RetryRun`, for a run that this start retries or replaces.
+    ``policy`` decides what happens if the id is in use:
 
-    A copy joins the run that the first command began: for a user's request the policy does not
-    matter then, for a child's start the version does not matter.
+    - ``join``: join a run with the same workflow and input; refuse otherwise.
+    - ``reject``: always refuse.
+    - ``retry_failed``: replace a run that ended without completing by a new generation; join any other run.
+
+    Other fields:
+
+    - ``catalog_index``: an index of group 0 at which the definition was known.
+    - ``parent``: a packed `children.Parent`, or empty. Only a run with a parent may have slashes in its id.
+    - ``search``: the checkpoints that lists can filter by.
+    - ``owner``: the preferred owner, or 0 if unknown. It is the group's leader, whose settlements commit fastest.
+    - ``retention``, ``id_retention``: how long after the end the history and result are kept, and how long the id
+      stays reserved. The second is never the shorter one.
+    - ``queue``, ``key``, ``priority``: the queue, if any, in which the run waits before it starts.
+    - ``rules``: the rules that the run follows (`raftoral.replay.rules`).
+    - ``restored``: a lost cluster may have started this run already (`raftoral.machines.restored_runs`).
+    - ``thorough``: as in `RetryRun`, for a run that this command retries or replaces.
+
+    A duplicate joins the run that the original started. The duplicate of a user's request does so whatever its
+    policy, and that of a child's start whatever its version.
     """
 
     tag = "start"
@@ -93,15 +101,15 @@ class StartRun(Command):
 
 @command
 class Settle(Command):
-    """Extend a run's history, which is ``base`` events long, in the name of its owner.
+    """Append events to a run's history on behalf of its owner.
 
-    Fenced by epoch, base and ``chain``, the digest of the history that it extends. An owner has
-    several on their way, each behind the others; if one of them comes to nothing and something
-    else takes its place in the history, the length fits again and the digest does not.
+    Fenced by ``epoch``, by ``base`` (the expected length of the history) and by ``chain`` (its expected digest).
+    The length alone is not enough: an owner pipelines several settlements, and if an earlier one is rejected and
+    another event takes its position, the length matches again while the digest does not.
 
-    ``caught_up``: with these events the history holds all that the code yields because of the
-    history so far; only then may there be no events. If they end in `ContinuedAsNew`, the next generation
-    follows ``rules``, unless the run has newer ones.
+    ``caught_up`` means that, with these events, the history contains everything that the code has yielded so far.
+    Only then may ``events`` be empty. If the last event is `ContinuedAsNew`, the next generation follows
+    ``rules``, unless the run's current rules are newer.
     """
 
     tag = "settle"
@@ -116,7 +124,7 @@ class Settle(Command):
 
 @command
 class Many(Command):
-    """Several commands in one entry, each with a result of its own (group commit across runs)."""
+    """Several commands in one entry, each with its own result (group commit across runs)."""
 
     tag = "many"
     commands: list[bytes]
@@ -124,7 +132,7 @@ class Many(Command):
 
 @command
 class Cancel(Command):
-    """Ask a run to stop. A run is asked once; again changes nothing. A ``request`` is one."""
+    """Request that a run stop. Only the first cancellation has an effect. Deduplicated by ``request``."""
 
     tag = "cancel"
     run_id: RunId
@@ -134,7 +142,7 @@ class Cancel(Command):
 
 @command
 class Terminate(Command):
-    """End a run at once; none of its code runs any more. A ``request`` ends it once."""
+    """End a run immediately, without running any more of its code. Deduplicated by ``request``."""
 
     tag = "terminate"
     run_id: RunId
@@ -144,7 +152,7 @@ class Terminate(Command):
 
 @command
 class SkipStep(Command):
-    """Let a compensation be, whose path is ``step``: it counts as done. A ``request`` does so once."""
+    """Skip the compensation at path ``step`` and treat it as done. Deduplicated by ``request``."""
 
     tag = "skip"
     run_id: RunId
@@ -155,9 +163,10 @@ class SkipStep(Command):
 
 @command
 class Pause(Command):
-    """Let a run's owner begin nothing more. A ``request`` does so once.
+    """Stop a run's owner from starting new steps. Deduplicated by ``request``.
 
-    ``separate`` keeps the pause apart from the run's wait in a queue (`raftoral.machines.queued_runs`).
+    With ``separate``, the pause is tracked independently of the run's wait in a queue
+    (`raftoral.machines.queued_runs`).
     """
 
     tag = "pause"
@@ -169,7 +178,7 @@ class Pause(Command):
 
 @command
 class Resume(Command):
-    """Let a paused run go on. A ``request`` does so once."""
+    """Resume a paused run. Deduplicated by ``request``."""
 
     tag = "resume"
     run_id: RunId
@@ -178,9 +187,9 @@ class Resume(Command):
 
 @command
 class Park(Command):
-    """The owner says why a run cannot go on: its code has a bug. Empty: it can go on again.
+    """The owner reports a bug that keeps a run from continuing. An empty ``reason`` unparks the run.
 
-    Fenced by the epoch. The owner stays; the same again changes nothing.
+    Fenced by the epoch. The run keeps its owner, and a duplicate changes nothing.
     """
 
     tag = "park"
@@ -191,11 +200,11 @@ class Park(Command):
 
 @command
 class RetryRun(Command):
-    """Let a run that ended and did not complete go on from where it failed, a generation on.
+    """Continue a run that ended without completing, in a new generation, from where it failed.
 
-    ``generation`` is the one that failed, so that a repeat does not retry what failed since. With
-    ``new_keys`` all steps that are attempted from then on have new idempotency keys. ``thorough``: all failures
-    that led to the end are retried, open time limits start again, and the run's schedule is notified.
+    ``generation`` is the one that failed, so that a duplicate does not retry a later failure. With ``new_keys``,
+    all further attempts use new idempotency keys. With ``thorough``, every failure that led to the end is
+    retried, open time limits restart, and the run's schedule is notified.
     """
 
     tag = "retry"
@@ -207,10 +216,11 @@ class RetryRun(Command):
 
 @command
 class Adopt(Command):
-    """Begin a run with the first ``position`` events of another one (a fork).
+    """Fork a run: start a new one from the first ``position`` events of another.
 
-    ``generation`` is that of the source, ``times`` say when each event was settled there; the rest is
-    as in `StartRun`. It ``renews`` open time limits. Repeated, it joins the run that it made.
+    ``generation`` is the source's generation, and ``times`` holds the timestamp of each event. With ``renews``,
+    open time limits restart. The other fields are as in `StartRun`. A duplicate joins the run that the original
+    created.
     """
 
     tag = "adopt"
@@ -232,20 +242,20 @@ class Adopt(Command):
 
 @command
 class Forget(Command):
-    """Remove the runs, earlier generations and ids whose time is over: about ``limit`` keys.
+    """Purge expired runs, earlier generations and reserved ids, deleting about ``limit`` keys.
 
-    The result says how many; fewer than ``limit`` means that nothing is left to remove just now. It
-    also makes the group older (`raftoral.machines.retention`). Repeated, it removes what is left.
+    The result is the number of keys deleted; fewer than ``limit`` means that nothing else has expired. The
+    command also advances the group's age (`raftoral.machines.retention`). A duplicate only continues the purge.
     """
 
     tag = "forget"
     limit: int
 
 
-# ------------------------------------------------------------------ what reaches a run from outside
+# ------------------------------------------------------------------ external input to a run
 @command
 class Signal(Command):
-    """Put a packed payload into a mailbox; the same ``signal_id`` is one signal."""
+    """Add a packed payload to a run's mailbox. Deduplicated by ``signal_id``."""
 
     tag = "signal"
     run_id: RunId
@@ -256,9 +266,9 @@ class Signal(Command):
 
 @command
 class SetAside(Command):
-    """The owner finds that a signal does not fit what the code waits for: it is kept, and not taken.
+    """The owner reports that a signal is not what the code expects. The signal is kept but not delivered.
 
-    Fenced by the epoch. Repeated, it changes nothing.
+    Fenced by the epoch. A duplicate changes nothing.
     """
 
     tag = "aside"
@@ -270,7 +280,7 @@ class SetAside(Command):
 
 @command
 class Update(Command):
-    """Put an update into a mailbox. A copy with the same ``update_id`` gets the same answer."""
+    """Add an update to a run's mailbox. A duplicate with the same ``update_id`` gets the same response."""
 
     tag = "update"
     run_id: RunId
@@ -281,7 +291,7 @@ class Update(Command):
 
 @command
 class CompleteCallback(Command):
-    """Complete a step by its token, once; the same completion again is fine, another is refused.
+    """Complete the step that ``token`` identifies. A duplicate succeeds; a different completion is refused.
 
     ``value`` is a packed result, or a packed failure ``[name, message, details]``.
     """
@@ -294,7 +304,7 @@ class CompleteCallback(Command):
 
 @command
 class BeatCallback(Command):
-    """The holder of a token is still at it. It sets a moment; again sets a later one."""
+    """Record a heartbeat from a token's holder. A duplicate only records a later timestamp."""
 
     tag = "beat"
     token: str
@@ -303,10 +313,10 @@ class BeatCallback(Command):
 # ------------------------------------------------------------------ between groups
 @command
 class Delivered(Command):
-    """A command that comes as message ``number`` out of the outbox of ``group``.
+    """Wraps a command that was sent as message ``number`` from the outbox of ``group``.
 
-    ``low`` is the first message that was still in that outbox. All messages below it are done, so a
-    late copy of one is dropped, even if the group has forgotten what it was about.
+    ``low`` is the oldest message that was still in that outbox. All earlier messages have been handled, so a late
+    duplicate of one is dropped, even if the run that it concerned has been purged.
     """
 
     tag = "delivered"
@@ -318,7 +328,7 @@ class Delivered(Command):
 
 @command
 class Passed(Command):
-    """No message of ``group`` below ``low`` comes any more. It only moves forward."""
+    """Raise the watermark of ``group``: all its messages below ``low`` have been handled. It never decreases."""
 
     tag = "passed"
     group: int
@@ -327,7 +337,7 @@ class Passed(Command):
 
 @command
 class OutboxDone(Command):
-    """These messages were handled where they were sent. What is done already is passed over."""
+    """Remove messages that their receivers have handled from the outbox. Those already removed are skipped."""
 
     tag = "outbox"
     numbers: list[int]
@@ -335,7 +345,7 @@ class OutboxDone(Command):
 
 @command
 class ChildEnded(Command):
-    """A child ended. Taken once: only while the child is open that message ``asked`` asked for."""
+    """Report a child's end to its parent. Accepted only while the child requested at index ``asked`` is open."""
 
     tag = "child"
     parent_id: RunId
@@ -349,10 +359,10 @@ class ChildEnded(Command):
 # ------------------------------------------------------------------ schedules
 @command
 class PutSchedule(Command):
-    """Store a schedule (`schedules.Spec`) in place of revision ``instead_of``, 0 for none.
+    """Store a schedule (`schedules.Spec`), replacing revision ``instead_of`` (0 for a new schedule).
 
-    The same again changes nothing. ``next_at`` is when it fires first, 0 for never. ``live`` are runs of
-    it that started while it had no overlap rule.
+    A duplicate changes nothing. ``next_at`` is when it first fires, or 0 for never. ``live`` lists its runs that
+    started while it had no overlap rule.
     """
 
     tag = "schedule"
@@ -365,7 +375,7 @@ class PutSchedule(Command):
 
 @command
 class PauseSchedule(Command):
-    """Stop a schedule from firing. A ``request`` does so once."""
+    """Stop a schedule from firing. Deduplicated by ``request``."""
 
     tag = "pauseschedule"
     schedule: str
@@ -375,7 +385,7 @@ class PauseSchedule(Command):
 
 @command
 class ResumeSchedule(Command):
-    """Let a paused schedule fire again, first at ``next_at``. A ``request`` does so once."""
+    """Resume a paused schedule, which next fires at ``next_at``. Deduplicated by ``request``."""
 
     tag = "resumeschedule"
     schedule: str
@@ -385,7 +395,7 @@ class ResumeSchedule(Command):
 
 @command
 class DropSchedule(Command):
-    """Remove a schedule as of ``revision`` (0: any); its runs go on. It need not exist."""
+    """Delete a schedule if it is at ``revision`` (0: any). Its runs continue. A missing schedule is no error."""
 
     tag = "dropschedule"
     schedule: str
@@ -394,10 +404,10 @@ class DropSchedule(Command):
 
 @command
 class Fired(Command):
-    """A schedule is due at ``at``, and then at ``next_at`` (0: never).
+    """Fire a schedule for the time ``at``, and set its next time to ``next_at`` (0: never).
 
-    Taken once: only for the moment that is stored as the next, of this ``revision``. With ``missed``
-    nothing begins: so many times from ``at`` on are too late to be made up for.
+    Accepted only if ``at`` is the stored next time of this ``revision``, so a duplicate is refused. If ``missed``
+    is set, no run starts: that many times from ``at`` on are too old to catch up on.
     """
 
     tag = "fired"
@@ -410,9 +420,9 @@ class Fired(Command):
 
 @command
 class Backfill(Command):
-    """Start the runs of these times, also beside others. Fenced by the schedule's ``revision``.
+    """Start a run for each of ``times``, ignoring the overlap rule. Fenced by the schedule's ``revision``.
 
-    If they are ``tracked``, the overlap rule counts them until they end.
+    With ``tracked``, the overlap rule counts these runs until they end.
     """
 
     tag = "backfill"
@@ -424,7 +434,7 @@ class Backfill(Command):
 
 @command
 class ReportEnd(Command):
-    """A schedule asks for the end of one of its runs. A copy is answered again."""
+    """Request that a run report its end to ``schedule``. A duplicate at most repeats the report."""
 
     tag = "reportend"
     run_id: RunId
@@ -433,7 +443,7 @@ class ReportEnd(Command):
 
 @command
 class ScheduledLive(Command):
-    """A run of a schedule is live again. After a late copy the schedule asks for its end once more."""
+    """Notify a schedule that one of its runs is live again. A late duplicate only requests the run's end again."""
 
     tag = "scheduledlive"
     schedule: str
@@ -442,7 +452,7 @@ class ScheduledLive(Command):
 
 @command
 class ScheduledEnded(Command):
-    """A run that a schedule waits for ended. Taken while the schedule waits for that run."""
+    """Report the end of a run to its schedule. Ignored unless the schedule is waiting for that run."""
 
     tag = "scheduledended"
     schedule: str
@@ -451,10 +461,10 @@ class ScheduledEnded(Command):
 
 @command
 class NotBegun(Command):
-    """Message ``number`` asked for a run that was there already, or that cannot begin.
+    """Report that outbox message ``number`` started no run: the run existed already, or cannot start.
 
-    A schedule does not count it then. Taken while the message is in the outbox, so that a copy of this
-    command, which stands in one entry with `OutboxDone`, changes nothing.
+    The schedule then stops counting it as fired. Accepted only while the message is in the outbox. The command
+    shares an entry with the message's `OutboxDone`, so a duplicate changes nothing.
     """
 
     tag = "notbegun"
@@ -464,10 +474,10 @@ class NotBegun(Command):
 # ------------------------------------------------------------------ queues
 @command
 class PutQueue(Command):
-    """Set the limits of a queue (`raftoral.replay.effects.queues.Limits`). It sets a state.
+    """Set the limits of a queue (`raftoral.replay.effects.queues.Limits`).
 
-    ``declared``: the code of an application says so; that changes nothing if it said the same before. A
-    ``request`` of an operator sets them once.
+    ``declared`` means that the limits come from application code. They are then ignored if the code declared the
+    same limits last time. An operator's change is deduplicated by ``request``.
     """
 
     tag = "queue"
@@ -482,11 +492,12 @@ class PutQueue(Command):
 
 @command
 class AskPermits(Command):
-    """Turn ``turn`` of a session of ``node``: what it gives back, and the calls that want permits.
+    """Request and release queue permits, as message number ``turn`` of a session of ``node``.
 
-    ``asks`` are new numbers, each with its queue, key, priority and age. ``ended`` are sessions of
-    former processes of the node. A session of ``run_id`` is that of a run which waits before it begins; it
-    belongs to no node. Taken once: a turn that is not newer than the last changes nothing.
+    ``back`` holds the numbers of the calls that release their permits or stop waiting. ``asks`` holds the numbers
+    of new calls; ``queues``, ``keys``, ``priorities`` and ``since`` have one item for each. ``ended`` lists
+    sessions of the node's earlier processes. If ``run_id`` is set, the session belongs to that queued run instead
+    of a node. A ``turn`` that is not newer than the session's last one changes nothing.
     """
 
     tag = "permits"
@@ -505,7 +516,7 @@ class AskPermits(Command):
 
 @command
 class Grant(Command):
-    """A queue gives a run the permit that ``session`` asked for. It lifts no pause; a copy changes nothing."""
+    """Give a queued run the permit that ``session`` requested. Idempotent; it does not lift a user's pause."""
 
     tag = "grant"
     run_id: RunId
@@ -514,9 +525,9 @@ class Grant(Command):
 
 @command
 class TendQueues(Command):
-    """Time has passed: end these sessions, and grant what the rates of queues allow by now.
+    """End expired sessions, and grant the permits that the queues' rate limits now allow.
 
-    A session ends only if its last turn is still the one given here.
+    A session ends only if its last turn is still the one given in ``turns``.
     """
 
     tag = "tend"
@@ -527,9 +538,9 @@ class TendQueues(Command):
 # ------------------------------------------------------------------ owners
 @command
 class Publish(Command):
-    """A member says that it is up (``incarnation`` is new after each start) and can own runs.
+    """A member announces that it is up and can own runs. ``incarnation`` changes with each process start.
 
-    ``stopped`` is an earlier incarnation that ended on purpose, so that its losses are planned.
+    ``stopped`` names an earlier incarnation that shut down on purpose, so that its lost attempts count as planned.
     """
 
     tag = "publish"
@@ -540,11 +551,12 @@ class Publish(Command):
 
 @command
 class TakeOver(Command):
-    """``lost`` does not answer: up to ``limit`` of its runs go to those of ``members`` that are up.
+    """Mark the member ``lost`` as down, and move up to ``limit`` of its runs to the ``members`` that are up.
 
-    It gets no new ones. The result says how many went; if that is the limit, more may be left.
-    ``planned`` says that the node stops or leaves on purpose. That holds for every run that it loses until
-    it publishes again. Fenced by ``incarnation``, if it is given: a node that has restarted since keeps its runs.
+    The lost member receives no new runs. The result is the number of runs moved; if it equals ``limit``, more may
+    remain. ``planned`` means that the node is stopping or leaving on purpose, which applies to every run that it
+    loses until its next `Publish`. Fenced by ``incarnation``, if given: a node that has since restarted keeps its
+    runs.
     """
 
     tag = "takeover"
@@ -557,11 +569,11 @@ class TakeOver(Command):
 
 @command
 class HandOver(Command):
-    """The owner gives a run away: to ``to``, or (0) because it cannot go on, for ``reason``.
+    """The owner hands a run over to the member ``to``, or to any other (0) if it cannot continue for ``reason``.
 
-    With ``lacks`` the node does not have the code or the activities of that version, so it gets no
-    new runs of it until it starts again. ``cut`` says that attempts are under way, which end with
-    it; ``planned``, that their loss does not count towards parking. Fenced by the epoch.
+    ``lacks`` means that the node lacks the code or the activities of that version, so it receives no new runs of
+    the version until it restarts. ``cut`` means that attempts are in flight and will be lost. With ``planned``,
+    that loss does not count towards parking. Fenced by the epoch.
     """
 
     tag = "handover"
@@ -576,10 +588,10 @@ class HandOver(Command):
 
 @command
 class Migrate(Command):
-    """Let a live run go on with another version, which repeats its history.
+    """Move a live run to another version whose code replays its history.
 
-    Fenced by the epoch and by ``chain``, the digest of the history that was compared. It is a new epoch, so
-    nothing that the old code has on its way is taken any more.
+    Fenced by the epoch and by ``chain``, the digest of the history that was checked. The command starts a new
+    epoch, so settlements of the old code that are still in flight are rejected.
     """
 
     tag = "migrate"
@@ -593,7 +605,7 @@ class Migrate(Command):
 
 @command
 class OwnSlots(Command):
-    """The group owns exactly these slots, a bitmap of 128 bytes. It sets a state."""
+    """Set the slots that the group owns, as a bitmap of 128 bytes. Idempotent."""
 
     tag = "slots"
     bitmap: bytes
@@ -601,12 +613,12 @@ class OwnSlots(Command):
 
 # ------------------------------------------------------------------ group 0
 REPLICAS: Final = 3
-"""The voters of an execution group, unless the cluster has another number."""
+"""The default number of voters in an execution group."""
 
 
 @command
 class FormCluster(Command):
-    """The first command of a cluster: its id, its fixed number of execution groups, its format and replicas."""
+    """A cluster's first command: its id, its fixed number of execution groups, its format and replica count."""
 
     tag = "form"
     cluster: str
@@ -617,7 +629,7 @@ class FormCluster(Command):
 
 @command
 class SetReplicas(Command):
-    """Each execution group is to have this many voters; the planner adds or drops them."""
+    """Set the target number of voters per execution group. The planner adds or removes voters to match."""
 
     tag = "replicas"
     replicas: int
@@ -625,7 +637,7 @@ class SetReplicas(Command):
 
 @command
 class Promoted(Command):
-    """The node that was added to a group has caught up and votes, so the next group may grow."""
+    """Report that a node added to a group has caught up and votes, so that the next group may grow."""
 
     tag = "promoted"
     group: GroupId
@@ -634,11 +646,11 @@ class Promoted(Command):
 
 @command
 class AddNode(Command):
-    """Give a node its id. The same ``nonce`` gets the same id, so joining can be repeated.
+    """Assign an id to a joining node. The same ``nonce`` gets the same id, so a join can be repeated.
 
-    ``replaces`` is the node that it was before it lost its disk: that one is to leave, and it gets its name
-    and its places; 0 for none. ``in_memory``: it has no disk, so it does not vote if
-    another node has one.
+    ``replaces`` is the node's id before it lost its disk, or 0. The old node is marked as leaving, and the new
+    one inherits its name and its replicas. An ``in_memory`` node has no disk, so it does not vote if another node
+    has a disk.
     """
 
     tag = "node"
@@ -652,7 +664,7 @@ class AddNode(Command):
 
 @command
 class MoveNode(Command):
-    """A node is reached at another address, or its HTTP at another."""
+    """Change a node's peer address or HTTP address."""
 
     tag = "move"
     node: NodeId
@@ -662,9 +674,9 @@ class MoveNode(Command):
 
 @command
 class RemoveNode(Command):
-    """A node is to leave: it gets nothing new, and its places in groups go to some of ``living``.
+    """Mark a node as leaving: it is assigned nothing new, and its replicas move to nodes in ``living``.
 
-    Its attempts have ``grace`` milliseconds to end; 0 leaves that to the nodes' setting.
+    Its attempts have ``grace`` milliseconds to finish; with 0, the nodes' own setting applies.
     """
 
     tag = "remove"
@@ -675,7 +687,7 @@ class RemoveNode(Command):
 
 @command
 class FillGroups(Command):
-    """Give the free places in groups to some of ``living``."""
+    """Add nodes from ``living`` to the groups that have too few members."""
 
     tag = "fill"
     living: list[NodeId]
@@ -683,7 +695,7 @@ class FillGroups(Command):
 
 @command
 class Placed(Command):
-    """A group reports its members, learners included, as of an index of its own log."""
+    """A group reports its members, including learners, as of ``index`` in its own log."""
 
     tag = "placed"
     group: GroupId
@@ -693,9 +705,9 @@ class Placed(Command):
 
 @command
 class MoveMember(Command):
-    """``out`` gives its place in a group to ``into``, so that places are spread evenly.
+    """Move a replica of ``group`` from node ``out`` to node ``into``, to balance the cluster.
 
-    With `NOBODY` for one of them, the group grows or shrinks towards the cluster's number of replicas.
+    If one of the two is `NOBODY`, the group grows or shrinks towards the cluster's number of replicas.
     """
 
     tag = "movemember"
@@ -706,9 +718,9 @@ class MoveMember(Command):
 
 @command
 class Closed(Command):
-    """A node has removed its data of a group that it was moved out of; it may come back as new.
+    """A node reports that it has deleted its data of a group that it was moved out of, so it may rejoin.
 
-    ``index`` is that of the `Placed` which told it that it is out: a late copy changes nothing.
+    ``index`` is that of the `Placed` report which showed the node as removed, so a late duplicate changes nothing.
     """
 
     tag = "closed"
@@ -719,7 +731,7 @@ class Closed(Command):
 
 @command
 class SetZone(Command):
-    """A node stands in a zone: what may fail together, such as a rack or a data centre."""
+    """Set a node's zone: a failure domain such as a rack or a data centre."""
 
     tag = "zone"
     node: NodeId
@@ -728,10 +740,10 @@ class SetZone(Command):
 
 @command
 class UseFormat(Command):
-    """From now on nodes write what only ``release`` and newer ones read (`raftoral.formats`).
+    """Switch the cluster to a format that only ``release`` and newer releases read (`raftoral.formats`).
 
-    ``nodes`` have said that they can, and that they will never run an older one again. Refused if there are
-    others.
+    ``nodes`` have confirmed that they read it and will never run an older release again. The command is refused
+    if the cluster has any other node.
     """
 
     tag = "format"
@@ -742,7 +754,7 @@ class UseFormat(Command):
 
 @command
 class ForgetNode(Command):
-    """A node that leaves is in no execution group any more: the cluster goes on without it."""
+    """Finish removing a leaving node, once it is no longer a member of any execution group."""
 
     tag = "gone"
     node: NodeId
@@ -758,9 +770,9 @@ class DeployVersion(Command):
 
 @command
 class AmendVersion(Command):
-    """Put other code under a deployed version, whose meaning is still ``instead_of``.
+    """Replace the code of a deployed version, provided that its meaning hash is still ``instead_of``.
 
-    The same again changes nothing.
+    A duplicate changes nothing.
     """
 
     tag = "amend"
@@ -770,7 +782,7 @@ class AmendVersion(Command):
 
 @command
 class DeployAll(Command):
-    """Add definitions, all or none; see `raftoral.registry.catalog.add_all`."""
+    """Add several definitions atomically; see `raftoral.registry.catalog.add_all`."""
 
     tag = "deployall"
     definitions: list[bytes]
@@ -798,7 +810,7 @@ class SetStanding(Command):
 
 @command
 class RollBack(Command):
-    """Retire a canary that is beyond its failure limit; see `raftoral.registry.catalog.roll_back`."""
+    """Retire a canary that has exceeded its failure limit; see `raftoral.registry.catalog.roll_back`."""
 
     tag = "rollback"
     name: str
@@ -810,7 +822,7 @@ class RollBack(Command):
 
 @command
 class Enact(Command):
-    """Let new runs take a draft, since enough nodes have its code; see `raftoral.registry.catalog`."""
+    """Activate a draft version once enough nodes have its code; see `raftoral.registry.catalog`."""
 
     tag = "enact"
     name: str
@@ -830,7 +842,7 @@ class AddToken(Command):
 
 @command
 class Revoke(Command):
-    """Accept a token or a certificate no more; see `raftoral.machines.tokens`."""
+    """Revoke a token or a certificate; see `raftoral.machines.tokens`."""
 
     tag = "revoke"
     id: str
@@ -839,7 +851,7 @@ class Revoke(Command):
 
 @command
 class CountRuns(Command):
-    """Count up to ``limit`` more runs by workflow; see `raftoral.machines.counters`."""
+    """Add up to ``limit`` more runs to the per-workflow counters; see `raftoral.machines.counters`."""
 
     tag = "count"
     limit: int
@@ -847,14 +859,14 @@ class CountRuns(Command):
 
 @command
 class KeepOwners(Command):
-    """From now on keep which nodes owned each run; see `raftoral.machines.audit`."""
+    """Start recording which nodes owned each run; see `raftoral.machines.audit`."""
 
     tag = "owners"
 
 
 @command
 class By(Command):
-    """A command about one run, with the name of ``who`` asks for it."""
+    """Wraps a command about one run with the name of the user who sent it."""
 
     tag = "by"
     who: str
@@ -863,7 +875,7 @@ class By(Command):
 
 @command
 class UseCodec(Command):
-    """From now on new runs are encrypted, by the codec that has this ``mark``. Another one is refused."""
+    """Encrypt new runs with the codec that ``mark`` identifies. Refused if the cluster has a different codec."""
 
     tag = "codec"
     mark: bytes
@@ -871,7 +883,7 @@ class UseCodec(Command):
 
 @command
 class ReportKeys(Command):
-    """The ``ids`` in the key file of a node, in its order; see `raftoral.machines.encryption_keys`. It sets a state."""
+    """Report the key ``ids`` in a node's key file, in file order (`raftoral.machines.encryption_keys`). Idempotent."""
 
     tag = "keys"
     node: NodeId
@@ -881,7 +893,7 @@ class ReportKeys(Command):
 
 @command
 class Legacy(Command):
-    """An entry that was in the log when its node was migrated (`raftoral.machines.legacy`). Never proposed."""
+    """Wraps an entry that was in the log when its node was migrated (`raftoral.machines.legacy`). Never proposed."""
 
     tag = "legacy"
     command: bytes
@@ -889,7 +901,7 @@ class Legacy(Command):
 
 @command
 class Retain(Command):
-    """Give up to ``limit`` migrated runs their retention. Repeated, it takes those that are left."""
+    """Set the retention of up to ``limit`` migrated runs. A duplicate continues with the remaining runs."""
 
     tag = "retain"
     retention: Millis
@@ -912,12 +924,12 @@ ALL: Final[tuple[type[Command], ...]] = (
 )  # fmt: skip
 
 decode: Final = Decoder(ALL).decode
-"""Returns the command of log bytes; `UsageError` if they hold none, `ReleaseTooOld` for a newer one."""
+"""Decode a command. Raises `UsageError` for invalid bytes, and `ReleaseTooOld` for a newer release's command."""
 
 
 # ------------------------------------------------------------------ mixed releases
 def needed_format(data: bytes) -> int:
-    """Return the format that a node must read to take a command, with all that is in it."""
+    """Return the lowest format that can read a command, including the commands and events nested in it."""
     command = decode(data)
     names = [each.name for each in fields(command)]
     found = [_needed(command.tag, names[: len(unpack_record(data)) - 1])]
@@ -930,10 +942,10 @@ def needed_format(data: bytes) -> int:
             for event in map(history.take, command.events):
                 found.append(_needed(history.named(event), event._fields[: len(trimmed(event))]))
         case _:
-            pass  # It holds no other.
+            pass  # Nothing is nested in it.
     return max(found)
 
 
 def _needed(name: str, present: Iterable[str]) -> int:
-    """Return what the table says of one command or event, and of the fields that its bytes have."""
+    """Return the highest format that `NEEDS` lists for a command or event and its ``present`` fields."""
     return max(NEEDS.get(each, OLDEST) for each in (name, *(f"{name}.{one}" for one in present)))

@@ -1,4 +1,4 @@
-"""One command being applied: what each part of the machine gets, and how it refuses."""
+"""The context that command handlers receive, and the checks that they share."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Refused(RaftoralError):
-    """Carries a refusal out of nested calls within one `apply`; never leaves it."""
+    """Raised by a handler to refuse a command. `apply` turns it into a result, so it never escapes."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -29,9 +29,9 @@ class Refused(RaftoralError):
 
 @dataclass(slots=True)
 class CommandContext:
-    """One command being applied at ``index``, at ``now`` on the group's clock.
+    """The state of applying one command, at log position ``index`` and group time ``now``.
 
-    ``origin`` is the group and number of the message that the command came as, if it did.
+    ``origin`` is ``(group, message number)`` if the command came from another group's outbox.
     """
 
     txn: Transaction
@@ -42,7 +42,7 @@ class CommandContext:
 
 
 def found(step: CommandContext, run_id: RunId) -> Run:
-    """Return a run, or refuse."""
+    """Return a run's record; raise `Refused` if it does not exist."""
     run = runs.find(step.txn, run_id)
     if run is None:
         raise Refused(*purged_runs.absence(step.txn, run_id))
@@ -50,7 +50,7 @@ def found(step: CommandContext, run_id: RunId) -> Run:
 
 
 def check_slot(reader: Reader, name: RunId | str) -> None:
-    """Refuse what belongs to another group."""
+    """Raise `Refused` if the run, schedule or queue ``name`` belongs to another group."""
     bitmap = reader.get(runs.SLOT_MAP)
     slot = slot_of(name)
     if bitmap is None or not bitmap[slot // 8] >> slot % 8 & 1:
@@ -58,7 +58,7 @@ def check_slot(reader: Reader, name: RunId | str) -> None:
 
 
 def value_of(data: bytes) -> Value:
-    """Return a value that a command brings. Bad bytes are a refusal here; in the state, damage."""
+    """Unpack a value from a command. Invalid bytes raise `UsageError`, since the state itself is not corrupt."""
     try:
         return unpack(data)
     except CorruptionError as error:
@@ -66,7 +66,7 @@ def value_of(data: bytes) -> Value:
 
 
 def canonical(data: bytes, what: str) -> Value:
-    """Return the value of bytes that will stand in a history: canonical ones of at most 256 KiB."""
+    """Unpack a value that is to be stored in a history. It must be canonical and at most 256 KiB."""
     if len(data) > VALUE_BYTES_MAX:
         raise LimitExceeded(
             f"{what} takes {len(data):,} bytes; a stored value may take {VALUE_BYTES_MAX:,}"
@@ -78,7 +78,7 @@ def canonical(data: bytes, what: str) -> Value:
 
 
 def check_sealed(run: Run, value: Value) -> None:
-    """Refuse a plain value for an encrypted run, and a sealed one for a plain run."""
+    """Refuse a plain value for an encrypted run, and an encrypted value for a plain run."""
     if run.encrypted != bool(sealed_in(value)):
         how = "encrypted, and this value is not" if run.encrypted else "not encrypted"
         raise Refused("codec_failed", f"run {run.id} is {how}; try again on a node with the keys")

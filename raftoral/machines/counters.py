@@ -1,7 +1,7 @@
-"""How many runs of each version have each status, and which of them stopped for the same cause, without a scan.
+"""Counters of runs by version and status, and of stopped runs by cause, so that reading them needs no scan.
 
-A group begins to count with `CountRuns`, so data of older releases is counted too. It goes through its runs in
-slices; those up to the *cursor* are counted.
+A group starts counting at its first `CountRuns`, so runs stored by older releases are included. It processes its
+runs in batches; all runs up to the *cursor* are counted.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 CURSOR: Final = keyspace.count_key("cursor")
 ALL: Final = b"\xff"
-"""The cursor when all runs are counted."""
+"""The value of the cursor once all runs are counted."""
 _TOTALS: Final = "total/"
 _CAUSES: Final = keyspace.count_key("cause/")
 _RUNS_OF_CAUSE: Final = keyspace.count_key("runs/")
 _CAUSE_OF_RUN: Final = keyspace.count_key("run/")
 
 EVENTS_SEARCHED: Final = 200
-"""How far before its end a history is searched for the step that failed."""
+"""How many events before the end of a history are searched for the failed step."""
 
 
 class Cause(NamedTuple):
-    """What runs have in common that do not go on. ``detail`` is the name of an error, or a reason."""
+    """Why a set of runs is failed, parked or paused. ``detail`` is the error's name or the reason."""
 
     kind: str
     workflow: str
@@ -43,7 +43,7 @@ class Cause(NamedTuple):
 
 
 def add(txn: Transaction, run: Run, more: int) -> None:
-    """Count a run that comes (1) or goes (-1), if the cursor has passed it."""
+    """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
@@ -80,7 +80,7 @@ def _leave(txn: Transaction, run: Run) -> None:
 def failure(
     reader: Reader, run: Run
 ) -> tuple[str, ActivityEnded | ChildEnded | CallbackEnded | None]:
-    """Return the name of the error of a failed run, and the end of the step that had it first, if one had."""
+    """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     name = next(events).value[0]
@@ -92,7 +92,7 @@ def failure(
 
 
 def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
-    """Return the number of runs for each status, workflow and version; complete once the cursor is `ALL`."""
+    """Return the number of runs by status, workflow and version. Complete once the cursor is `ALL`."""
     prefix, found = keyspace.count_key(_TOTALS), {}
     for key, data in reader.scan(prefix):
         status, version, name = key[len(prefix) :].decode().split("/", 2)
@@ -101,13 +101,13 @@ def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
 
 
 def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:
-    """Yield each cause with its number of runs; those of failed runs come first."""
+    """Yield each cause with its number of runs, the causes of failed runs first."""
     for key, data in reader.scan(_CAUSES):
         yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)
 
 
 def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
-    """Yield since when each run has a cause, and its id, the oldest first."""
+    """Yield ``(since, run id)`` for each run that has this cause, oldest first."""
     prefix = _RUNS_OF_CAUSE + pack_record([*cause])
     for key, _ in reader.scan(prefix):
         rest = key[len(prefix) :]

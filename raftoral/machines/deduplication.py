@@ -1,9 +1,8 @@
-"""One request of a user is one change, however often and however late a copy of it comes.
+"""Deduplicate user requests by id, so that each takes effect once however late a duplicate arrives.
 
-What sets a state (paused, resumed) may be repeated, but not behind the next change: a copy that
-comes late would set the old state again. So each carries an id that its user chose, and its answer
-is kept beside what it changed. The rule kept here: a copy with the same id gets the same answer,
-and changes nothing more.
+Setting a state, such as paused or resumed, is idempotent only until the next change: a late duplicate would
+restore the old state. So each request carries an id chosen by the caller, and its result is stored with the
+object that it changed. A duplicate gets the stored result and changes nothing.
 """
 
 from __future__ import annotations
@@ -22,23 +21,23 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 REQUESTS_KEPT: Final = 64
-"""How many answers are kept of a run or a schedule; a copy behind so many others is a new request."""
+"""How many results are kept per run or schedule. A duplicate of an older request counts as new."""
 
 REQUEST_LENGTH_MAX: Final = 200
 
 
 def check_request(request: str) -> str:
-    """Return the id of a request if it is short enough; empty means no id."""
+    """Return ``request``, or raise `UsageError` if it is too long. An empty string means no id."""
     if len(request) > REQUEST_LENGTH_MAX:
         raise UsageError(f"the id of a request has at most {REQUEST_LENGTH_MAX} characters")
     return request
 
 
 def once(step: CommandContext, key: bytes, request: str, change: Callable[[], Result]) -> Result:
-    """Return the answer of ``change``, or the one that it gave when ``request`` came first.
+    """Call ``change`` and return its result, or return the stored result if ``request`` was seen before.
 
-    The answers are kept under ``key``, a refusal too: a copy of what was refused changes nothing
-    later. Without an id, as in old logs, it is done each time.
+    Results are stored under ``key``. Refusals are stored too, so that the duplicate of a refused request cannot
+    succeed later. Without an id, as in old logs, ``change`` is called every time.
     """
     if not check_request(request):
         return change()
@@ -51,7 +50,7 @@ def once(step: CommandContext, key: bytes, request: str, change: Callable[[], Re
             return told
     try:
         result = change()
-    except Refused as refused:  # raised before anything is changed
+    except Refused as refused:  # Raised before anything is changed.
         result = ["refused", refused.kind, str(refused)]
     step.txn.put(key, pack_record([*known, [mark, result]][-REQUESTS_KEPT:]))
     return result

@@ -1,9 +1,9 @@
-"""Which keys may encrypt, in group 0. It holds only the ids of keys.
+"""Track, in group 0, which encryption keys are active. Only key ids are stored.
 
-Each node reports the ids in its key file. A key becomes *active* when it is the newest one that all nodes with a key
-file have; a node that has not reported lacks it. Every key that was ever active stays recorded, also through a
-restore, since stored values may need it. The record starts with the ids in the first report of each node that is
-there when reporting begins: those may have encrypted before.
+Each node reports the ids in its key file. A key becomes *active* when it is the newest one that all nodes with a
+key file have; a node that has not reported is assumed to lack it. Every key that was ever active stays recorded,
+even after a restore, since stored values may need it. The record is seeded with the first report of each node
+that is present when reporting starts, because those keys may have been used already.
 
 Keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once all nodes have reported.
 """
@@ -29,18 +29,18 @@ _REPORTS: Final = b"k/"
 _ACTIVE: Final = b"U"
 _SEEDED: Final = b"I"
 KEPT: Final = (_ACTIVE, _SEEDED)
-"""What a restore keeps."""
+"""The keys of the state that survive a restore."""
 
 
 class Report(NamedTuple):
-    """What a node has last reported."""
+    """A node's most recent report."""
 
     source: str
     ids: list[bytes]
 
 
 def reports(reader: Reader, nodes: Collection[NodeId]) -> dict[NodeId, Report]:
-    """Return the reports of those ``nodes`` that have made one."""
+    """Return the reports of ``nodes``, omitting nodes that have not reported."""
     stored = {node: reader.get(_key(node)) for node in nodes}
     return {node: Report(*unpack_record(data)) for node, data in stored.items() if data}
 
@@ -58,7 +58,7 @@ def shared(known: Collection[Report]) -> set[bytes]:
 
 
 def due(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
-    """Return the keys to activate now. Files that were merged in different orders may each have their own newest."""
+    """Return the keys to activate now. There can be several if key files were merged in different orders."""
     known = reports(reader, nodes).values()
     if len(known) < len(nodes):
         return []
@@ -68,7 +68,7 @@ def due(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
 
 
 def report(txn: Transaction, command: ReportKeys, nodes: Collection[NodeId]) -> None:
-    """Store the report of one of the cluster's ``nodes``, and activate what is due."""
+    """Store the report of one of the cluster's ``nodes``, and activate any keys that are now due."""
     if command.node not in nodes:
         raise UsageError(f"no node {command.node} is in the cluster")
     if command.source not in (FILE, CUSTOM, NONE) or (command.ids and command.source != FILE):

@@ -1,7 +1,6 @@
-"""What a group keeps beside a history because of single events: timers, cells that are searched, attempts.
+"""State that a group derives from single events: timers, searchable checkpoints and attempts in flight.
 
-The same functions follow a settlement and rebuild everything from a history. Only `check_fired` can
-refuse.
+These functions both apply a settlement and rebuild the state from a whole history. Only `check_fired` can refuse.
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ if TYPE_CHECKING:
 
 
 def cell_set(step: CommandContext, run: Run, event: CellSet) -> Run:
-    """Note a cell that lists may ask for."""
+    """Update the search index if the checkpoint is searchable."""
     if event.path in run.search:
         search.put(step, run, event.path, event.value)
     return run
 
 
 def timer_set(step: CommandContext, run: Run, event: TimerStarted) -> Run:
-    """Set a timer."""
+    """Store a timer's due time."""
     step.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
     return run
 
 
 def check_fired(step: CommandContext, run: Run, path: str) -> None:
-    """Refuse a timer that is not set, or not due."""
+    """Raise `Refused` if the timer is not set or not yet due."""
     due = step.txn.get(keyspace.timer_key(run.id, path))
     if due is None:
         raise Refused("stale", f"no timer `{path}` is set")
@@ -43,12 +42,12 @@ def check_fired(step: CommandContext, run: Run, path: str) -> None:
 
 
 def timer_over(txn: Transaction, run: Run, path: str) -> None:
-    """Drop a timer, if it is there."""
+    """Delete a timer, if it exists."""
     txn.delete(keyspace.timer_key(run.id, path))
 
 
 def attempt_failed(step: CommandContext, run: Run, event: AttemptFailed) -> Run:
-    """Keep a failure that does not stand in the history; any failure removes the last heartbeat."""
+    """Store a failure if it belongs outside the history. Any failure discards the last heartbeat."""
     data = encode(event, floats=True)
     if is_beside(data):
         return _keep_beside(step.txn, run, event.path, [data])
@@ -56,7 +55,7 @@ def attempt_failed(step: CommandContext, run: Run, event: AttemptFailed) -> Run:
 
 
 def heartbeat_noted(step: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
-    """Keep the last heartbeat of an attempt, next to the failure of the attempt before."""
+    """Store an attempt's latest heartbeat, keeping the previous attempt's failure."""
     known = step.txn.get(keyspace.attempts_key(run.id, event.path))
     events = [] if known is None else unpack_record(known)
     failed = [data for data in events if is_kind(data, AttemptFailed)]
@@ -69,7 +68,7 @@ def _keep_beside(txn: Transaction, run: Run, path: str, events: list[bytes]) -> 
 
 
 def attempt_over(step: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
-    """Forget what was kept beside the history of a step."""
+    """Delete the events of a step that are stored outside the history."""
     if run.beside:
         step.txn.delete(keyspace.attempts_key(run.id, event.path))
     return run

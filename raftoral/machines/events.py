@@ -1,4 +1,4 @@
-"""The events that an execution group gives to the parts that run its runs and send its messages."""
+"""The events that an execution group's state machine emits to the runtime. They are not history events."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RunCreated:
-    """A run began; its `Started` event is the first of its history."""
+    """A run was started. ``event`` is its encoded `RunStarted`."""
 
     run: Run
     event: bytes
 
 
-@dataclass(slots=True)  # Not frozen, which would make each step pay three times as much for it.
+@dataclass(slots=True)  # Not frozen: that would triple the cost of creating one for every step.
 class Settled:
-    """A run's history grew from ``base`` by ``events``: settled by its owner, or arrived."""
+    """``events`` were appended to a run's history at position ``base``, by its owner or by the group."""
 
     run: Run
     base: Position
@@ -31,14 +31,14 @@ class Settled:
 
 @dataclass(frozen=True, slots=True)
 class Regenerated:
-    """A run has another history, to be read from the state: restarted, retried, or forked."""
+    """A run's history or code was replaced (continue as new, retry, fork or migration); reload it from the state."""
 
     run: Run
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerChanged:
-    """A run has another owner (`NOBODY`: parked) and another epoch."""
+    """A run has a new epoch and a new owner, which is `NOBODY` if it is parked."""
 
     run: Run
     lost: NodeId
@@ -46,7 +46,7 @@ class OwnerChanged:
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """The owner of a run said that it cannot go on, or that it can again."""
+    """A run was parked by its owner, or unparked."""
 
     run: Run
 
@@ -61,7 +61,7 @@ class Signalled:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An update was answered; `raftoral.machines.mail.answer` has what."""
+    """An update has a response, which `raftoral.machines.mail.answer_of` returns."""
 
     run_id: RunId
     update_id: str
@@ -69,28 +69,28 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """A finished run was removed."""
+    """A finished run was purged."""
 
     run_id: RunId
 
 
 @dataclass(frozen=True, slots=True)
 class OutboxGrew:
-    """There is another message for some group; the leader delivers it."""
+    """A message was added to the outbox, for the leader to deliver."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleChanged:
-    """A schedule was stored, changed, fired or dropped: the leader looks when it is due next."""
+    """A schedule was created, changed, fired or deleted, so the leader must recheck when it is due."""
 
     schedule: str
 
 
 @dataclass(frozen=True, slots=True)
 class Permitted:
-    """Call ``number`` of a session got its permit from a queue."""
+    """A queue granted a permit to call ``number`` of a session."""
 
     session: str
     number: int
@@ -98,12 +98,12 @@ class Permitted:
 
 @dataclass(frozen=True, slots=True)
 class QueuesUsed:
-    """A node uses a queue of this group: the leader looks after its session, and after rates."""
+    """A node used a queue of this group, so the leader must track its session and the rate limits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Warned:
-    """A warning about this run for an operator; it is given once."""
+    """A warning about a run, for operators. It is emitted only once."""
 
     run_id: RunId
     text: str
@@ -111,7 +111,7 @@ class Warned:
 
 @dataclass(frozen=True, slots=True)
 class Rewritten:
-    """Anything in the group may have changed, as by a snapshot. It precedes all other events."""
+    """Any part of the state may have changed, as after a snapshot. It precedes all other events."""
 
 
 Event: TypeAlias = (

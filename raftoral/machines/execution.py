@@ -1,8 +1,10 @@
-"""The state machine of groups 1..n: runs, their histories, their owners, their messages.
+"""The state machine of groups 1..n: runs, their histories, their owners and their messages.
 
-`Execution.apply` is total and pure: a bad or stale command is a refusal, equal on every node, never
-an exception; time is the stamp of the entry and never goes back. This module hands each command to
-the module that handles it; the rule it keeps: a refused command has changed nothing.
+This module dispatches each command to its handler. `Execution.apply` is deterministic and accepts any input:
+
+- An invalid or stale command produces the same refusal on every node, never an exception.
+- A refused command changes nothing.
+- The current time is the entry's timestamp, and never decreases.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ __all__ = [
 
 
 class Execution:
-    """`raftoral.machines.base.StateMachine` of an execution group; it keeps no state of its own."""
+    """The `raftoral.machines.base.StateMachine` of an execution group. All its state is in the transaction."""
 
     def apply(
         self, index: Index, at: Millis, command: bytes, txn: Transaction
@@ -95,7 +97,7 @@ class Execution:
         return _apply(step, command, depth=0), step.events
 
     def clock(self, reader: Reader) -> Millis:
-        """Return the stamp of the newest entry applied."""
+        """Return the timestamp of the last applied entry."""
         return runs.clock(reader)
 
 
@@ -145,7 +147,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
 
 
 def _apply(step: CommandContext, data: bytes, depth: int) -> Result:
-    """Apply one command. A `Many` holds no other, and a `Delivered` holds neither."""
+    """Apply one command. ``depth`` limits nesting: no `Many` in a `Many`, and no wrapper in a `Delivered`."""
     try:
         command = commands.decode(data)
         handler = _HANDLERS.get(type(command))
@@ -157,7 +159,7 @@ def _apply(step: CommandContext, data: bytes, depth: int) -> Result:
             case commands.Delivered() if depth <= 1:
                 return _delivered(step, command)
             case commands.Legacy(inner) if depth == 0:
-                from raftoral.machines.legacy import entries  # Late: only migrated logs have these.
+                from raftoral.machines.legacy import entries  # Only migrated logs need it.
 
                 entries.apply(step, inner, _HANDLERS)
                 step.events.append(Rewritten())
@@ -178,7 +180,7 @@ def _apply(step: CommandContext, data: bytes, depth: int) -> Result:
 def _whole(
     step: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
 ) -> Result:
-    """Apply a command wholly or not at all: it is played on a draft, which a refusal drops."""
+    """Run a handler atomically: its writes go to an overlay, which is discarded if it raises."""
     draft = Overlay(step.txn)
     playing = CommandContext(draft, step.index, step.now, [], step.origin)
     result = handler(playing, command)
@@ -188,7 +190,7 @@ def _whole(
 
 
 def _by(step: CommandContext, command: commands.By) -> Result:
-    """Apply a request and note who sent it; one that is refused or repeated has no events, and is not noted."""
+    """Apply a command and record its sender. A refused or duplicate one emits no events and is not recorded."""
     result = _apply(step, command.command, depth=2)
     if result[0] == "ok" and step.events:
         asked = commands.decode(command.command)
@@ -199,7 +201,7 @@ def _by(step: CommandContext, command: commands.By) -> Result:
 
 
 def _delivered(step: CommandContext, command: commands.Delivered) -> Result:
-    """Apply what comes from another group, unless it is a late copy."""
+    """Apply a command from another group, unless it is a late duplicate."""
     if not outbox.take(step, command.group, command.number, command.low):
         return ["ok", "passed"]
     step.origin = (command.group, command.number)

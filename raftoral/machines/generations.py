@@ -1,8 +1,8 @@
-"""How a run begins again with its history cut or taken from another: restart, retry, fork.
+"""Start a new generation of a run: continue as new, retry, or fork.
 
-Each raises the generation and the epoch, so that nothing is settled that was worked out before.
-After a restart the steps have idempotency keys of their own; a retry keeps the old ones. The
-history of the generation that is over is kept for as long as that of a run that has ended.
+Each increases the generation and the epoch, so that settlements built for the old history are rejected. After
+continue as new, steps have new idempotency keys; a retry keeps the old ones. The previous generation's history is
+retained for as long as that of a finished run.
 """
 
 from __future__ import annotations
@@ -54,15 +54,15 @@ if TYPE_CHECKING:
     from raftoral.replay.history import ContinuedAsNew, Event
 
 FORK_BYTES_MAX: Final = 384 * 1024
-"""How many bytes of history one entry can carry."""
+"""The most history, in bytes, that one log entry can carry."""
 
 
-# ------------------------------------------------------------------ restart
+# ------------------------------------------------------------------ continue as new
 def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
-    """Begin the next generation of a run with another input.
+    """Start the next generation of a run with a new input.
 
-    Mailboxes and the ids seen stay, so does its owner. Timers, callbacks and searched cells go;
-    children are closed by their policy.
+    The run keeps its owner, its mailboxes and the message ids that it has seen. Timers, callbacks and searchable
+    checkpoints are deleted, and children are closed according to their policy.
     """
     started = history.decode(runs.event(step.txn, run, Position(0)))
     assert isinstance(started, RunStarted), "it is the first event of each history"
@@ -97,7 +97,7 @@ def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -
 
 
 def clear(step: CommandContext, run: Run) -> None:
-    """Remove what was kept because of a run's history; not its mailboxes."""
+    """Delete the state that was derived from a run's history. Mailboxes are kept."""
     search.clear(step.txn, run)
     for section in (b"t/", b"k/", b"p/"):
         keyspace.clear(step.txn, keyspace.run_prefix(run.id) + section)
@@ -110,7 +110,7 @@ def store(
     events: Sequence[Event],
     times: Sequence[Millis],
 ) -> Run:
-    """Store a run with a new history in place of the old one; emit `Regenerated`."""
+    """Store ``run`` with ``events`` as its whole history, in place of ``old``, and emit `Regenerated`."""
     run = run._replace(
         length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
     )
@@ -126,7 +126,7 @@ def store(
 
 # ------------------------------------------------------------------ retry
 def retry(step: CommandContext, command: commands.RetryRun) -> Result:
-    """Let a run that ended and did not complete go on, from before what it failed by."""
+    """Retry a run that ended without completing, from just before the cause of its end."""
     run = found(step, command.run_id)
     if run.generation > command.generation:
         return ["ok", "retried", run.generation]
@@ -146,7 +146,7 @@ def retry(step: CommandContext, command: commands.RetryRun) -> Result:
 
 
 def start(step: CommandContext, command: commands.StartRun) -> Result:
-    """Begin a run, or join it. A child that failed goes on first if its parent was retried."""
+    """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
     known = runs.find(step.txn, command.run_id)
     if (
         command.policy in (RESUME, RESUME_ANEW)
@@ -165,9 +165,9 @@ def start(step: CommandContext, command: commands.StartRun) -> Result:
 
 
 def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
-    """Begin the next generation of a run that ended, from before what it failed by.
+    """Start the next generation of an ended run, with its history cut before the cause of its end.
 
-    Attempts that are repeated have the idempotency keys that they had, unless those are ``renewed``.
+    Repeated attempts keep their idempotency keys, unless ``renewed`` is set.
     """
     check_room(step.txn)
     old = [history.decode(data) for data in runs.history(step.txn, run.id)]
@@ -196,7 +196,7 @@ def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> 
         begun = in_queue(step, begun, *begun.queue[1:])
     for opening in truncation.open_steps(events).values():
         if isinstance(opening, ChildRequested):
-            children.ask(step, begun, opening)  # It was closed when the run ended.
+            children.ask(step, begun, opening)  # The child was closed when the run ended.
     kept = [times[position] for position in cut.kept]
     if thorough:
         scheduled_runs.announce(step, begun)
@@ -213,14 +213,14 @@ def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> 
 
 
 def _renew_limits(step: CommandContext, events: list[Event], times: list[Millis]) -> None:
-    """Start the time limits of open steps again, by changing a history that is about to be stored."""
+    """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored."""
     waiting = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
     for at, event in reversed([*enumerate(events)]):
         if isinstance(event, history.LimitsRenewed):
             renewed_at = max(renewed_at, times[at])
         elif isinstance(event, history.CallbackOpened) and event.due and event.path in waiting:
-            # The group itself checks this limit, so it is moved where the group reads it.
+            # The group enforces this deadline itself, so it has to be moved in the event.
             idle = max(0, step.now - max(times[at], renewed_at))
             events[at] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
             is_needed = True
@@ -230,7 +230,7 @@ def _renew_limits(step: CommandContext, events: list[Event], times: list[Millis]
 
 
 def rebuild(step: CommandContext, run: Run, events: Sequence[Event]) -> None:
-    """Keep beside a history what a settlement of its events would have left; no mail, no children."""
+    """Rebuild the timers, callbacks and searchable checkpoints of a history. Mail and children are not touched."""
     for event in events:
         match event:
             case history.CellSet():
@@ -249,7 +249,7 @@ def rebuild(step: CommandContext, run: Run, events: Sequence[Event]) -> None:
 
 # ------------------------------------------------------------------ fork
 def adopt(step: CommandContext, command: commands.Adopt) -> Result:
-    """Begin a run with the first events of another one."""
+    """Fork: start a run from the first events of another."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
     check_slot(step.txn, command.run_id)
@@ -310,7 +310,7 @@ def adopt(step: CommandContext, command: commands.Adopt) -> Result:
 
 
 def _prefix(command: commands.Adopt) -> list[Event]:
-    """Return the events of a fork, which have to be the beginning of a history."""
+    """Decode the events of a fork, and check that they are a valid prefix of a history."""
     if sum(map(len, command.events)) > FORK_BYTES_MAX:
         raise LimitExceeded(
             f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, which "

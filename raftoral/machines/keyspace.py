@@ -1,22 +1,54 @@
-"""Where everything lies in the ordered keys of an execution group. Owns the names of keys only.
+"""The key layout of an execution group. This module builds keys; other modules define their values.
 
-Of the group: ``c`` clock, ``k`` members, ``b`` what code they lack, ``s`` slots, ``n/<what>`` counts,
-``y`` the last message's number, ``x/<number>`` messages to other groups, ``w/<group>`` the first message
-of a group that may still come, ``v/<group><number>`` the runs that messages began, ``z/<id>`` schedules,
-``T/<id>/<run>`` their other live runs, ``g/<id>`` what was answered to requests about them, ``d/<due>`` when they fire, ``t`` the group's age,
-``i/<digest>`` ids of removed runs, ``j/<due>`` when those are free again, ``u`` what is left to remove,
-``f/<node>`` when a member was started, ``q/`` queues (`raftoral.machines.queues`), ``M/<id>`` migrated runs that
-have no retention of their own yet, ``S/<node>`` members that stop or leave on purpose.
+Keys of the group::
 
-Of a run, under ``r/<id>/``: ``s`` its record, ``h/<generation><position>`` events, ``t/<path>`` timers,
-``c/<path>`` children, ``k/<path>`` callbacks, ``q/<path>`` cells that are searched, ``m/`` and ``u/``
-the mailboxes of signals and updates, ``i/`` and ``j/`` the ids seen of each, ``f/`` how many each
-mailbox ever got, ``g`` what was answered to requests about it, ``x/<id>`` signals that were set aside,
-``p/<path>`` what stands beside the history of a step that is being attempted, ``d/<path>`` what is known
-of steps that a retry has dropped, and behind a zero byte the parts of those; ``o`` its owners, ``b`` who changed it.
+    c                   clock
+    t                   the group's age
+    k                   members
+    b                   the versions whose code members lack
+    f/<node>            the recent starts of a member
+    S/<node>            members that are stopping or leaving on purpose
+    s                   slots
+    n/<what>            counters
+    y                   the number of the last outbox message
+    x/<number>          outbox messages to other groups
+    w/<group>           the oldest message from that group that may still arrive
+    v/<group><number>   the runs that such messages started
+    z/<id>              schedules
+    T/<id>/<run>        their additional live runs
+    g/<id>              results of requests about them
+    d/<due>             when they fire
+    i/<digest>          reserved ids of purged runs
+    j/<due>             when those ids are released
+    u                   the prefix of an unfinished deletion
+    q/                  queues (`raftoral.machines.queues`)
+    M/<id>              migrated runs whose retention is not set yet
 
-Indexes of runs: ``a/`` live, ``o/<node>/`` by owner, ``p/`` parked, ``e/<due><generation>`` when which
-history is removed, ``l/<facet><started>`` lists.
+Keys of a run, under ``r/<id>/``::
+
+    s                         its record
+    h/<generation><position>  events
+    t/<path>                  timers
+    c/<path>                  children
+    k/<path>                  callbacks
+    q/<path>                  searchable checkpoints
+    m/, u/                    mailboxes of signals and of updates
+    i/, j/                    signal ids and update ids seen
+    f/                        the total number of messages per mailbox
+    x/<id>                    signals that were set aside
+    g                         results of requests about it
+    p/<path>                  events of a step in flight that are stored outside the history
+    d/<path>                  steps that a retry dropped; after a zero byte, their parts
+    o                         its owners
+    b                         the users who changed it
+
+Indexes of runs::
+
+    a/                  live
+    o/<node>/           by owner
+    p/                  parked
+    e/<due><generation> histories by expiry
+    l/<facet><started>  lists
 """
 
 from __future__ import annotations
@@ -60,27 +92,27 @@ STOPPING: Final = b"S/"
 MIGRATED: Final = b"M/"
 
 STAMP_BYTES: Final = 6
-"""How many bytes stand before each stored event: when it was settled, on the group's clock."""
+"""The size of the timestamp that precedes each stored event: when it was settled, on the group's clock."""
 
 _TWO_U64: Final = Struct(">QQ")
 
 
 def u64(number: int) -> bytes:
-    """Return eight bytes that sort as the number does."""
+    """Encode a number as eight bytes that sort numerically."""
     return number.to_bytes(8, "big")
 
 
 def number_of(data: bytes | None) -> int:
-    """Return the number of such bytes; 0 if there are none."""
+    """Decode a big-endian number; 0 for None or empty bytes."""
     return int.from_bytes(data or b"", "big")
 
 
 @lru_cache(1_024)
 def run_prefix(run_id: str) -> bytes:
-    """Return the prefix of everything of one run.
+    """Return the prefix of all keys of one run.
 
-    The ids of children have slashes, which are written as a byte that no id has: else what is
-    under a run would be under its parent too.
+    Slashes in a child's id are replaced by a byte that no id can contain. Otherwise the child's keys would fall
+    under its parent's prefix.
     """
     return b"r/%b/" % run_id.replace("/", "\x01").encode()
 
@@ -102,7 +134,7 @@ def event_key(run_id: RunId, generation: int, position: int) -> bytes:
 
 
 def removable_key(due: int, generation: int, run_id: RunId) -> bytes:
-    """Return the key that says at which age of the group a history is removed."""
+    """Return the index key that schedules a history's deletion for group age ``due``."""
     return REMOVABLE + u64(due) + u64(generation) + run_id.encode()
 
 
@@ -122,32 +154,32 @@ def callback_key(run_id: RunId, path: str) -> bytes:
 
 
 def attempts_key(run_id: RunId, path: str) -> bytes:
-    """Return the key of what stands beside the history of a step that is being attempted."""
+    """Return the key of the events that are stored outside the history while a step is in flight."""
     return run_prefix(run_id) + b"p/" + path.encode()
 
 
 def again_key(run_id: RunId, path: str) -> bytes:
-    """Return the key of what is known of a step that a retry has dropped."""
+    """Return the key of the record of a step that a retry dropped."""
     return run_prefix(run_id) + b"d/" + path.encode()
 
 
 def requests_key(run_id: RunId) -> bytes:
-    """Return the key of what was answered to requests about a run."""
+    """Return the key of the stored results of requests about a run."""
     return run_prefix(run_id) + b"g"
 
 
 def cell_key(run_id: RunId, path: str) -> bytes:
-    """Return the key of a cell that is searched."""
+    """Return the key of a searchable checkpoint."""
     return run_prefix(run_id) + b"q/" + path.encode()
 
 
 def starts_key(node: NodeId) -> bytes:
-    """Return the key of when a member was started."""
+    """Return the key of a member's recent starts."""
     return STARTS + node.to_bytes(4, "big")
 
 
 def stopping_key(node: NodeId) -> bytes:
-    """Return the key that says that a member stops or leaves on purpose."""
+    """Return the key that marks a member as stopping or leaving on purpose."""
     return STOPPING + node.to_bytes(4, "big")
 
 
@@ -162,15 +194,15 @@ EVERYTHING: Final = bytes(8)
 
 @lru_cache(4_096)
 def facet(*what: str | bytes) -> bytes:
-    """Return eight bytes for what a list may ask for, such as a status or the value of a cell.
+    """Return an eight-byte hash of a property that lists can filter by, such as a status or a checkpoint value.
 
-    Two can get the same bytes, so the reader of a list checks each run too.
+    Hashes can collide, so readers must also check each run.
     """
     return blake2b(pack_record(what), digest_size=8).digest()
 
 
 def list_key(which: bytes, started_at: int, run_id: str) -> bytes:
-    """Return the entry of a run in the list of those with a facet, by when they started."""
+    """Return a run's key in the index of runs with one facet, which is ordered by start time."""
     return LISTS + which + u64(started_at) + run_id.encode()
 
 
@@ -180,17 +212,17 @@ def message_key(number: int) -> bytes:
 
 
 def expected_key(group: int) -> bytes:
-    """Return the key of the first message of ``group`` that may still come."""
+    """Return the key of the watermark of ``group``: its oldest message that may still arrive."""
     return EXPECTED + u64(group)
 
 
 def began_prefix(group: int) -> bytes:
-    """Return the prefix of the runs that messages of ``group`` began."""
+    """Return the prefix of the runs that messages from ``group`` started."""
     return BEGAN + u64(group)
 
 
 def began_key(group: int, number: int, run_id: str) -> bytes:
-    """Return the key of a run that one message began."""
+    """Return the key of a run that one message started."""
     return began_prefix(group) + u64(number) + run_id.encode()
 
 
@@ -205,22 +237,22 @@ def scheduled_key(schedule: str, run_id: str) -> bytes:
 
 
 def schedule_requests_key(schedule: str) -> bytes:
-    """Return the key of what was answered to requests about a schedule."""
+    """Return the key of the stored results of requests about a schedule."""
     return b"g/" + schedule.encode()
 
 
 def due_key(at: int, schedule: str) -> bytes:
-    """Return the key of when a schedule fires next."""
+    """Return a schedule's key in the index of next firing times."""
     return DUE + u64(at) + schedule.encode()
 
 
 def count_key(what: str) -> bytes:
-    """Return the key of a count."""
+    """Return the key of a counter."""
     return b"n/" + what.encode()
 
 
 def add(txn: Transaction, what: str, more: int) -> int:
-    """Change a count and return it."""
+    """Add to a counter and return its new value."""
     key = count_key(what)
     count = number_of(txn.get(key)) + more
     assert count >= 0, f"fewer than no {what}"
@@ -229,7 +261,7 @@ def add(txn: Transaction, what: str, more: int) -> int:
 
 
 def clear_beside_history(txn: Transaction, run_id: str) -> None:
-    """Delete everything of a run but the events of all its generations."""
+    """Delete all keys of a run except the events of its generations."""
     prefix = run_prefix(run_id)
     events = prefix + b"h/"
     before = takewhile(lambda key: key < events, (key for key, _ in txn.scan(prefix)))
@@ -245,7 +277,7 @@ def clear(txn: Transaction, prefix: bytes) -> None:
 
 
 def clear_sections(txn: Transaction, run_id: str, sections: Sequence[bytes]) -> None:
-    """Delete some sections of a run, which sort behind its history, in one scan."""
+    """Delete several sections of a run in one scan. They must sort after its history."""
     prefix = run_prefix(run_id)
     doomed = tuple(prefix + section for section in sections)
     for key in [key for key, _ in txn.scan(prefix, min(doomed)) if key.startswith(doomed)]:

@@ -1,6 +1,7 @@
-"""What reaches a run from outside: cancel, terminate, pause, resume, the end of a child.
+"""Handlers that control a run from outside: cancel, terminate, skip, pause, resume, park, and a child's end.
 
-Each writes an arrival into the history at any moment. The rule it keeps: asking twice is one event.
+These commands can arrive at any time, and most append an arrival to the history. A duplicate request never
+appends a second event.
 """
 
 from __future__ import annotations
@@ -42,27 +43,27 @@ REASON_LENGTH_MAX = 2_000
 
 
 def status_of(owner: NodeId, paused: str | None, fault: str = "") -> str:
-    """Return the status of a live run, which follows from its owner, its pause and its code."""
+    """Return the status of a live run, given its owner, its pause reason and any bug in its code."""
     if not owner or fault:
         return PARKED
     return RUNNING if paused is None else PAUSED
 
 
 def check_reason(reason: str) -> str:
-    """Return ``reason`` if it is short enough to be kept."""
+    """Return ``reason``, or raise `UsageError` if it is too long."""
     if len(reason) > REASON_LENGTH_MAX:
         raise UsageError(f"a reason has at most {REASON_LENGTH_MAX:,} characters")
     return reason
 
 
 def check_live(run: Run) -> None:
-    """Refuse what only a run that goes on can be asked."""
+    """Raise `Refused` if the run has ended."""
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended: it is {run.status}")
 
 
 def cancel(step: CommandContext, command: commands.Cancel) -> Result:
-    """Ask a run to stop, once: its code meets `Cancelled` at its next effect."""
+    """Request that a run stop: `Cancelled` is raised in its code at the next effect. Idempotent."""
     return _asked(step, command, _cancel)
 
 
@@ -72,14 +73,14 @@ def _cancel(step: CommandContext, run: Run, command: commands.Cancel) -> Result:
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
     if queued_runs.waits(run):
-        _release(step, _unparked(step, run))  # Else it could only end once it is its turn.
+        _release(step, _unparked(step, run))  # Otherwise it could not end before its turn.
         run = found(step, run.id)
     arrive(step, run, without_fault(step, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
 
 
 def without_fault(step: CommandContext, run: Run) -> Run:
-    """Return a run that is to try its code again, or to clean up without it."""
+    """Return the run with its fault cleared, so that its code runs again, to continue or to clean up."""
     if not run.fault:
         return run
     status = status_of(run.owner, run.paused)
@@ -87,7 +88,7 @@ def without_fault(step: CommandContext, run: Run) -> Run:
 
 
 def park(step: CommandContext, command: commands.Park) -> Result:
-    """Note why the owner of a run cannot go on with its code, or that it can again."""
+    """Record the bug that keeps a run's owner from continuing, or clear it."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch or not run.owner:
         return ["refused", "stale", "the run has another owner"]
@@ -104,7 +105,7 @@ def park(step: CommandContext, command: commands.Park) -> Result:
 
 
 def terminate(step: CommandContext, command: commands.Terminate) -> Result:
-    """End a run now."""
+    """End a run immediately."""
     return _asked(step, command, _terminate)
 
 
@@ -118,7 +119,7 @@ def _terminate(step: CommandContext, run: Run, command: commands.Terminate) -> R
 
 
 def skip(step: CommandContext, command: commands.SkipStep) -> Result:
-    """Let a compensation be that will never succeed: the code goes on as if it were done."""
+    """Skip a compensation that will never succeed. The workflow continues as if it had succeeded."""
     return _asked(step, command, _skip)
 
 
@@ -142,7 +143,7 @@ def _skip(step: CommandContext, run: Run, command: commands.SkipStep) -> Result:
 
 
 def pause(step: CommandContext, command: commands.Pause) -> Result:
-    """Let the owner begin nothing more; what is under way is still settled."""
+    """Stop the owner from starting new steps. Steps in flight are still settled."""
     return _asked(step, command, _pause)
 
 
@@ -169,7 +170,7 @@ def _hold(step: CommandContext, old: Run, run: Run, reason: str) -> None:
 
 
 def resume(step: CommandContext, command: commands.Resume) -> Result:
-    """Lift a pause. A run that waits in its queue, and is not paused by a user, starts before its turn."""
+    """Lift a pause. A run that waits in its queue, and was not paused by a user, starts ahead of its turn."""
     if step.origin is not None:
         run = found(step, command.run_id)
         if run.user_paused or run.needs_permit:
@@ -192,7 +193,7 @@ def _resume(step: CommandContext, run: Run, _command: commands.Resume) -> Result
 
 
 def _unparked(step: CommandContext, run: Run, *, confirm: bool = False) -> Run:
-    """Have the code of a run tried again: it may have been slow only. ``confirm`` clears `Run.restored`."""
+    """Unpark a run so that its code is tried again: it may just have been slow. ``confirm`` clears `Run.restored`."""
     if not (run.fault or confirm):
         return run
     tried = without_fault(step, run)._replace(restored=run.restored and not confirm)
@@ -202,7 +203,7 @@ def _unparked(step: CommandContext, run: Run, *, confirm: bool = False) -> Run:
 
 
 def _release(step: CommandContext, run: Run) -> str:
-    """Lift both holds of a run; return its status."""
+    """Lift both a user's pause and the wait in a queue; return the run's new status."""
     if run.paused is None:
         return run.status
     resumed = run._replace(
@@ -217,10 +218,10 @@ def _release(step: CommandContext, run: Run) -> str:
 
 
 def grant(step: CommandContext, command: commands.Grant) -> Result:
-    """Start a run that waits for this permit; return a permit that its run no longer wants."""
+    """Start a run that waits for this permit, or release the permit if the run no longer needs it."""
     run = found(step, command.run_id)
     if not run.live or queued_runs.is_withdrawn(run) or run.queue[:1] != (command.session,):
-        # A late copy of the request may have arrived after the run gave up its place.
+        # A late duplicate of the request may have reached the queue after the run left it.
         queued_runs.leave(step, run, command.session)
         return ["ok", "returned"]
     return ["ok", _release(step, run) if queued_runs.waits(run) else run.status]
@@ -229,16 +230,16 @@ def grant(step: CommandContext, command: commands.Grant) -> Result:
 def _asked(
     step: CommandContext, command: C, change: Callable[[CommandContext, Run, C], Result]
 ) -> Result:
-    """Change a run as a user asks, the same request once."""
+    """Look up the run and apply ``change`` to it, at most once per request id."""
     run = found(step, command.run_id)
     key = keyspace.requests_key(run.id)
     return deduplication.once(step, key, command.request, lambda: change(step, run, command))
 
 
 def child_done(step: CommandContext, command: commands.ChildEnded) -> Result:
-    """Give a child's end to the parent that awaits it; to any other it is nothing.
+    """Append a child's end to its parent's history. It is ignored if the parent no longer awaits it.
 
-    The answer is ok in both cases: the child's group has done its duty.
+    The result is ok in both cases, since the child's group need not send the message again.
     """
     value = canonical(command.value, "the end of a child")
     event = history.ChildEnded(command.path, command.ok, value)

@@ -1,7 +1,7 @@
-"""Which runs there are: lists with filters, newest first, and counts.
+"""List a group's runs by filter, newest first, and count them.
 
-A list is read from the narrowest index that fits; the code that pages through it checks
-`Filter.fits` for each run, because an index holds more than what is wanted.
+A list is read from the narrowest applicable index. An index can contain runs that do not match, so the caller
+must check each run with `Filter.fits`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Range(NamedTuple):
-    """The runs of one facet that started in a period; its bounds are those of `Filter`."""
+    """The runs of one facet that started in a period, with bounds as in `Filter`."""
 
     facet: bytes
     started_from: int | None = None
@@ -34,10 +34,10 @@ class Range(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """What a run has to be; a field that is None allows anything.
+    """Conditions that a run must meet. A field that is None matches any run.
 
-    ``started_from`` is inclusive, ``started_before`` is not. ``cells`` maps paths of searched cells
-    to the packed values that they must have.
+    ``started_from`` is inclusive and ``started_before`` is exclusive. ``cells`` maps the paths of searchable
+    checkpoints to their required packed values.
     """
 
     status: str | None = None
@@ -47,10 +47,10 @@ class Filter:
     started_before: int | None = None
     cells: dict[str, bytes] = field(default_factory=dict)
     where: str = ""
-    """A filter of `raftoral.runtime.visibility.filters`; it needs the view of a run, so `fits` leaves it to the caller."""
+    """An expression for `raftoral.runtime.visibility.filters`. It needs a run's view, so `fits` ignores it."""
 
     def fits(self, reader: Reader, run: Run) -> bool:
-        """Return whether a run is wanted."""
+        """Return whether a run matches."""
         return (
             self.status in (None, run.status)
             and self.name in (None, run.name)
@@ -65,7 +65,7 @@ class Filter:
         )
 
     def facet(self) -> bytes:
-        """Return the narrowest facet that all wanted runs have."""
+        """Return the narrowest facet that all matching runs have."""
         for path, data in sorted(self.cells.items()):
             return search.facet(path, data)
         if self.status is not None and self.status != runs.COMPLETED:
@@ -77,7 +77,7 @@ class Filter:
         return keyspace.EVERYTHING
 
     def range(self) -> Range:
-        """Return the narrowest range that holds all wanted runs."""
+        """Return the narrowest range that contains all matching runs."""
         return Range(self.facet(), self.started_from, self.started_before)
 
 
@@ -87,10 +87,10 @@ EVERY: Final = Filter()
 def newest_first(
     reader: Reader, wanted: Filter = EVERY, before: tuple[Millis, RunId] | None = None
 ) -> Iterator[Run]:
-    """Yield runs that may be wanted, the one started last first; only those behind ``before``.
+    """Yield the candidate runs for a filter, most recently started first.
 
-    ``before`` is when a run started, and its id; it need not be a run of this group. The caller
-    asks `Filter.fits` of each, and may pause between any two.
+    ``before`` is a paging cursor, ``(started_at, run id)``: only runs that sort before it are yielded. It need
+    not name a run of this group. The caller checks each run with `Filter.fits`, and may pause between runs.
     """
     return runs_in(reader, wanted.range(), before)
 
@@ -102,7 +102,7 @@ def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) 
     if before is not None:
         start = prefix + keyspace.u64(before[0]) + before[1].encode()
     if wanted.started_before is not None:
-        # The first key of that moment sorts before every run that started then.
+        # The bare timestamp sorts before every run that started at that time.
         last = prefix + keyspace.u64(wanted.started_before)
         start = min(start or last, last)
     for key, _ in reader.scan(prefix, start, reverse=True):
@@ -118,7 +118,7 @@ def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """What a group holds. ``runs`` has a number for each status; ``outbox`` counts messages."""
+    """A group's totals. ``runs`` has a count per status, and ``outbox`` counts pending messages."""
 
     runs: dict[str, int]
     outbox: int
@@ -126,12 +126,12 @@ class Counts:
 
     @property
     def live(self) -> int:
-        """Return how many runs have not ended."""
+        """Return the number of runs that have not ended."""
         return sum(self.runs[each] for each in runs.LIVE)
 
 
 def counts(reader: Reader) -> Counts:
-    """Return the numbers of a group, each read from one key."""
+    """Return a group's totals. Each is read from a single key."""
 
     def of(what: str) -> int:
         return keyspace.number_of(reader.get(keyspace.count_key(what)))
@@ -141,7 +141,7 @@ def counts(reader: Reader) -> Counts:
 
 
 def count_more(step: CommandContext, command: CountRuns) -> Result:
-    """Count the next runs behind the cursor; see `raftoral.machines.counters`."""
+    """Count the next batch of runs after the cursor; see `raftoral.machines.counters`."""
     txn, prefix = step.txn, keyspace.LISTS + keyspace.EVERYTHING
     cursor = txn.get(counters.CURSOR) or prefix
     if cursor != counters.ALL:

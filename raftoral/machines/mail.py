@@ -1,7 +1,10 @@
-"""The mailboxes of a run: signals, which are taken, and updates, which are answered as well.
+"""A run's mailboxes, which hold its pending signals and updates. An update also gets a response.
 
-A mailbox holds what came under one name, the oldest first. The rules it keeps: one id is one signal
-(or update) until the run is forgotten; the oldest is taken, once; an answer stays.
+There is one mailbox per name, in arrival order. Invariants:
+
+- Messages are deduplicated by id until the run is purged.
+- Only the oldest message of a mailbox can be received, and only once.
+- An update's response is kept.
 """
 
 from __future__ import annotations
@@ -34,22 +37,22 @@ ID_LENGTH_MAX: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class _Kind:
-    """What of the two it is, and in which sections of a run it lies."""
+    """The kind of message (signal or update), and the sections of a run's keys that store it."""
 
     noun: str
     box: bytes
     seen: bytes
 
     def seen_key(self, run_id: RunId, mail_id: str) -> bytes:
-        """Return the key that remembers an id."""
+        """Return the key that records a message id as seen."""
         return keyspace.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
 
     def mail_key(self, run_id: RunId, name: str, number: int) -> bytes:
-        """Return the key of one that waits."""
+        """Return the key of a pending message."""
         return runs.mailbox_prefix(run_id, name, self.box) + keyspace.u64(number)
 
     def count_key(self, run_id: RunId, name: str) -> bytes:
-        """Return the key of how many a mailbox ever got."""
+        """Return the key of the total number of messages that a mailbox has received."""
         return keyspace.run_prefix(run_id) + b"f/" + self.box + b"/" + name.encode()
 
 
@@ -59,7 +62,7 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 
 # ------------------------------------------------------------------ delivering
 def signal(step: CommandContext, command: commands.Signal) -> Result:
-    """Put a signal into its mailbox, once."""
+    """Add a signal to its mailbox, unless it is a duplicate."""
     run = found(step, command.run_id)
     if step.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
         return ["ok", "seen"]
@@ -68,7 +71,7 @@ def signal(step: CommandContext, command: commands.Signal) -> Result:
 
 
 def update(step: CommandContext, command: commands.Update) -> Result:
-    """Put an update into its mailbox, once; return its answer if it was answered already."""
+    """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
     run = found(step, command.run_id)
     if step.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
         _deliver(step, run, UPDATE, command.name, command.update_id, command.payload)
@@ -105,20 +108,20 @@ def _deliver(
 
 
 def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:
-    """Return the number of the oldest that waits; ``end`` if none does. They have no gaps."""
+    """Return the number of the oldest pending message, or ``end`` if there is none. Numbers are consecutive."""
     for key, _ in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
         return keyspace.number_of(key[-8:])
     return end
 
 
-# ------------------------------------------------------------------ taking
+# ------------------------------------------------------------------ receiving
 def take(step: CommandContext, run: Run, event: SignalReceived) -> None:
-    """Take the oldest signal of its name; any other is refused."""
+    """Remove a received signal from its mailbox; refuse unless it is the oldest."""
     _remove_oldest(step.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 
 def answer(step: CommandContext, run: Run, event: UpdateAnswered) -> None:
-    """Take the oldest update of its name and keep its answer."""
+    """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
     name, number = _remove_oldest(step.txn, run.id, UPDATE, event.update_id, event.value)
     data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
     key = UPDATE.seen_key(run.id, event.update_id)
@@ -127,7 +130,7 @@ def answer(step: CommandContext, run: Run, event: UpdateAnswered) -> None:
 
 
 def set_aside(step: CommandContext, command: commands.SetAside) -> Result:
-    """Keep a signal that does not fit, out of its mailbox, and let the run look for the next one."""
+    """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
     run = found(step, command.run_id)
     if not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
@@ -151,7 +154,7 @@ def _remove_oldest(
     seen = txn.get(kind.seen_key(run_id, mail_id))
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     oldest = runs.oldest_mail(txn, run_id, name, kind.box)
-    # By bytes: True is not 1.
+    # Compare bytes, because `True == 1` in Python.
     if seen is None or oldest is None or _packed(*oldest) != _packed(mail_id, value):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
     txn.delete(kind.mail_key(run_id, name, number))
@@ -163,7 +166,7 @@ def _packed(mail_id: str, payload: Value) -> bytes:
 
 
 def put_back(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:
-    """Undo a taking that a retry drops; what was taken last is put back first."""
+    """Return a message to its mailbox, because a retry drops the event that received it."""
     kind, mail_id = UPDATE, event[1]
     if isinstance(event, SignalReceived):
         kind = SIGNAL
@@ -181,7 +184,7 @@ def put_back(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnsw
 
 # ------------------------------------------------------------------ reading
 class Aside(NamedTuple):
-    """A signal that did not fit what the code waited for."""
+    """A signal that was set aside because it was not what the code expected."""
 
     id: str
     name: str
@@ -195,7 +198,7 @@ def _aside_prefix(run_id: RunId) -> bytes:
 
 
 def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
-    """Return the signals of a run that were set aside, by their ids."""
+    """Return the signals of a run that were set aside, ordered by id."""
     prefix = _aside_prefix(run_id)
     found = []
     for key, data in reader.scan(prefix):
@@ -205,9 +208,9 @@ def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
 
 
 def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Value] | None:
-    """Return whether an update was taken, and its answer or failure; None before it is answered.
+    """Return ``(accepted, response or failure)`` for an update; None while it has no response.
 
-    It is answered once the cells are there that it leads to.
+    A response becomes visible only once the checkpoints that result from the update are committed.
     """
     run = runs.find(reader, run_id)
     told = None if run is None else _answer(reader, run, update_id)

@@ -1,24 +1,39 @@
 """The state machine of group 0: nodes, groups, the slot table, and the registry of definitions.
 
-It never sees the state of a run. `apply` is total: a bad command is a refusal. Keys: ``C`` cluster,
-``n/<id>`` nodes, ``q/<id>`` those of them that are to leave, ``x/<id>`` nodes that are gone,
-``j/<nonce>`` joins, ``g/<id>`` the members that a group is meant to have, ``a/<id>`` those that it
-had when it last told, ``o/<id>`` nodes that were moved out of it and may still have its data,
-``i/<id>`` the node that it grows by, until that votes, ``R`` the number of replicas, if it is not three,
-``l/<id>`` nodes in memory that learn it, ``d/...`` definitions, ``c`` clock, ``f`` the
-format, if it is not the first, ``K`` the mark of the codec, if values are encrypted.
+It never sees the state of a run. `apply` accepts any input: an invalid command produces a refusal.
 
-A node without a disk forgets its votes when it stops. So if it joins nodes with disks it never votes: it
-learns some groups, can own their runs, and keeps these groups until it leaves. If no node has a disk when it
-joins, it votes, and goes on to vote when nodes with disks join: they could not replace all voters at once.
+Keys::
 
-A node leaves in three steps, so that whoever leads can go on with it at any time: it is marked
-(`RemoveNode`), the groups change their members and tell so (`Placed`), and once no execution group
-has it any more, it is forgotten (`ForgetNode`). Its id stays known as gone, and is never given again.
+    C          the cluster
+    c          clock
+    f          the format, unless it is the first
+    R          the number of replicas, unless it is three
+    K          the codec's mark, if values are encrypted
+    n/<id>     nodes
+    q/<id>     nodes that are leaving
+    x/<id>     nodes that have left
+    j/<nonce>  joins
+    g/<id>     a group's target voters
+    l/<id>     its target learners, which are in-memory nodes
+    a/<id>     the members that it last reported
+    o/<id>     nodes that were moved out of it and may still have its data
+    i/<id>     the node that it is growing by, until that node votes
+    d/...      definitions
 
-A node that stays may be moved out of a group (`MoveMember`), for balance. It removes its data once the
-group has told that it is out, and says so (`Closed`); until then it cannot come back to the group.
-The same moves take the groups to another number of replicas (`SetReplicas`), one member at a time.
+A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it
+never votes. It becomes a learner in some groups, can own their runs, and stays in these groups until it leaves.
+If no node has a disk when it joins, it votes. It keeps voting when nodes with disks join later, because they
+could not replace all voters at the same time.
+
+A node leaves in three steps, so that any leader can continue the removal at any point:
+
+1. The node is marked as leaving (`RemoveNode`).
+2. The groups change their members and report them (`Placed`).
+3. Once it is in no execution group, the node is removed (`ForgetNode`). Its id is never reused.
+
+A node can also be moved out of a single group for balance (`MoveMember`). Once the group has reported members
+without it, the node deletes its data and reports that (`Closed`). Until then it cannot rejoin the group. The same
+moves take the groups to a new number of replicas (`SetReplicas`), one member at a time.
 """
 
 from __future__ import annotations
@@ -46,7 +61,7 @@ GROUPS_MAX: Final = 256
 NAME_LENGTH_MAX: Final = 200
 REPLICA_COUNTS: Final = (3, 5)
 MANAGEMENT_VOTERS_MAX: Final = 5
-"""As many as the largest execution group has, whatever the number of replicas is."""
+"""The size of the largest possible execution group, regardless of the configured number of replicas."""
 _CLUSTER, _CLOCK = b"C", b"c"
 FORMAT: Final = b"f"
 REPLICAS: Final = b"R"
@@ -56,7 +71,7 @@ Result: TypeAlias = "list[Any]"
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One node: its name, and where its peers and its users reach it."""
+    """A node of the cluster: its name, and its addresses for peers and for HTTP clients."""
 
     id: NodeId
     name: str
@@ -76,19 +91,19 @@ class Deployed:
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """A node came, moved or is to leave, or a group is meant to have other members."""
+    """A node joined, changed its address or is leaving, or a group's target members changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeForgotten:
-    """A node left the cluster for good."""
+    """A node has left the cluster permanently."""
 
     node: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Amended:
-    """A deployed version has other code now."""
+    """The code of a deployed version was replaced."""
 
     definition: Definition
 
@@ -110,7 +125,7 @@ CODEC: Final = b"K"
 
 
 def codec_mark(reader: Reader) -> bytes:
-    """Return what tells the cluster's codec from others; empty if it encrypts nothing."""
+    """Return the mark that identifies the cluster's codec; empty if the cluster does not encrypt."""
     return reader.get(CODEC) or b""
 
 
@@ -120,14 +135,14 @@ def cluster_format(reader: Reader) -> int:
 
 
 def replicas(reader: Reader) -> int:
-    """Return how many voters each execution group is to have."""
+    """Return the target number of voters per execution group."""
     return int.from_bytes(reader.get(REPLICAS) or b"", "big") or commands.REPLICAS
 
 
 def size_kept(reader: Reader, group: GroupId) -> int:
-    """Return up to how many members the free places of a group are filled at once: as many as it has had.
+    """Return the size up to which a group's vacancies are filled immediately: the size that it already had.
 
-    Growth beyond that is the planner's, which copies few groups at a time.
+    Growth beyond that is left to the planner, which copies only a few groups at a time.
     """
     wanted = replicas(reader)
     if wanted == commands.REPLICAS:
@@ -136,12 +151,12 @@ def size_kept(reader: Reader, group: GroupId) -> int:
 
 
 def incoming(reader: Reader, group: GroupId) -> NodeId:
-    """Return the node that a group grows by and that does not vote yet; `NOBODY` if there is none."""
+    """Return the node that is being added to a group and does not vote yet; `NOBODY` if there is none."""
     return next(iter(_members_of(reader, b"i/", group)), NOBODY)
 
 
 def nodes(reader: Reader) -> Iterator[Node]:
-    """Yield every node, also one that is to leave, by id."""
+    """Yield all nodes, including leaving ones, ordered by id."""
     return map(_node_of, reader.scan(b"n/"))
 
 
@@ -155,12 +170,12 @@ def node(reader: Reader, node_id: NodeId) -> Node | None:
 
 
 def leaving(reader: Reader) -> list[NodeId]:
-    """Return the nodes that are to leave and have not left yet."""
+    """Return the nodes whose removal has started but not finished."""
     return _ids(reader, b"q/")
 
 
 def leave_grace(reader: Reader, node_id: NodeId) -> Millis | None:
-    """Return how long the attempts of a leaving node have to end, if its removal says so."""
+    """Return the grace period for a leaving node's attempts; None if its removal did not specify one."""
     data = reader.get(b"q/" + node_id.to_bytes(4, "big"))
     return Millis(unpack_record(data)[0]) if data else None
 
@@ -170,39 +185,39 @@ def _ids(reader: Reader, prefix: bytes) -> list[NodeId]:
 
 
 def staying(reader: Reader) -> list[NodeId]:
-    """Return the nodes that are not to leave, by id."""
+    """Return the nodes that are not leaving, ordered by id."""
     going = leaving(reader)
     return [each for each in _ids(reader, b"n/") if each not in going]
 
 
 def gone(reader: Reader) -> dict[NodeId, Node]:
-    """Return the nodes that have left, as they were known."""
+    """Return the last records of the nodes that have left."""
     return {each.id: each for each in map(_node_of, reader.scan(b"x/"))}
 
 
 def is_gone(reader: Reader, node_id: NodeId) -> bool:
-    """Tell whether the node was in the cluster and has left."""
+    """Return whether the node was in the cluster and has left."""
     return reader.get(b"x/" + node_id.to_bytes(4, "big")) is not None
 
 
 def may_vote(reader: Reader) -> list[NodeId]:
-    """Return the nodes that stay and may vote, by id: all but those in memory that joined disks."""
+    """Return the nodes that may vote, ordered by id: all except leaving nodes and in-memory learners."""
     going = leaving(reader)
     return [each.id for each in nodes(reader) if each.id not in going and not each.learns]
 
 
 def management_voters(reader: Reader) -> list[NodeId]:
-    """Return the nodes that are to vote in group 0: the first five that may; the others learn."""
+    """Return the target voters of group 0: the first five nodes that may vote. The others are learners."""
     return may_vote(reader)[:MANAGEMENT_VOTERS_MAX]
 
 
 def groups(reader: Reader) -> dict[GroupId, list[NodeId]]:
-    """Return the voters that each execution group is meant to have."""
+    """Return the target voters of each execution group."""
     return _members(reader, b"g/")
 
 
 def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
-    """Return the nodes in memory that are meant to learn execution groups; only groups with some."""
+    """Return the target learners (in-memory nodes) of each execution group that has any."""
     return _members(reader, b"l/")
 
 
@@ -214,13 +229,13 @@ def _members(reader: Reader, prefix: bytes) -> dict[GroupId, list[NodeId]]:
 
 
 def _members_of(reader: Reader, prefix: bytes, group: GroupId) -> list[NodeId]:
-    """Return the same for one group, without reading all others."""
+    """Return one group's entry of `_members`, without reading the others."""
     data = reader.get(prefix + group.to_bytes(4, "big"))
     return [] if data is None else [NodeId(each) for each in unpack_record(data)]
 
 
 def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
-    """Return which members a group last told, as of which index of its log; None before it did."""
+    """Return the log index and the members of a group's last report; None before its first."""
     data = reader.get(b"a/" + group.to_bytes(4, "big"))
     if data is None:
         return None
@@ -229,7 +244,7 @@ def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
 
 
 def voters_told(reader: Reader, group: GroupId) -> list[NodeId]:
-    """Return who votes in an execution group, as far as group 0 knows, or is about to."""
+    """Return an execution group's current and imminent voters, according to group 0."""
     told = placed(reader, group)
     if told is None:
         return _members_of(reader, b"g/", group)
@@ -238,7 +253,7 @@ def voters_told(reader: Reader, group: GroupId) -> list[NodeId]:
 
 
 def resting(reader: Reader) -> list[GroupId]:
-    """Return the groups that have reported exactly the members that they are meant to have."""
+    """Return the groups whose reported members equal their target members."""
     learning = learners(reader)
     return [
         group
@@ -249,15 +264,15 @@ def resting(reader: Reader) -> list[GroupId]:
 
 
 def moved_out(reader: Reader, group: GroupId) -> list[NodeId]:
-    """Return the nodes that gave their place in a group away and may still have its data."""
+    """Return the nodes that were moved out of a group and may still have its data."""
     return _members_of(reader, b"o/", group)
 
 
 def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
-    """Tell whether a node may get a place in a group.
+    """Return whether a node may be added to a group.
 
-    One that was moved out may still have to remove its data, and must not do so as a member again. But
-    as long as the group itself has not told that it is out, it keeps everything, and can stay.
+    A node that was moved out may still have to delete its data, and must not do that after rejoining. But until
+    the group reports members without it, the node deletes nothing and can simply stay.
     """
     if node_id not in moved_out(reader, group):
         return True
@@ -266,7 +281,7 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
 
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
-    """Tell whether an execution group has the node as a member, or may have."""
+    """Return whether the node is, or may be, a member of any execution group."""
     learning = learners(reader)
     return any(
         node_id in (*members, *learning.get(group, ()))
@@ -279,9 +294,9 @@ def is_placed(reader: Reader, node_id: NodeId) -> bool:
 def after_removal(
     reader: Reader, node_id: NodeId, living: Collection[NodeId]
 ) -> dict[GroupId, list[NodeId]]:
-    """Return who the groups, group 0 among them, are meant to have without a node.
+    """Return the target voters of every group, including group 0, once a node is removed.
 
-    Free places go to those of ``living`` that stay, each to the one with the fewest places.
+    Each vacancy goes to the node in ``living`` that has the fewest replicas and is not leaving.
     """
     rest = [each for each in may_vote(reader) if each != node_id]
     without = {
@@ -293,14 +308,14 @@ def after_removal(
 
 
 def filled(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[NodeId]]:
-    """Return the members that groups are meant to have once ``living`` nodes took free places."""
+    """Return the target voters of each group once its vacancies are filled from ``living``."""
     return _filled(reader, groups(reader), [each for each in may_vote(reader) if each in living])
 
 
 def _filled(
     reader: Reader, meant: dict[GroupId, list[NodeId]], candidates: Sequence[NodeId], size: int = 0
 ) -> dict[GroupId, list[NodeId]]:
-    """Give free places to ``candidates``: the fewest places first, then the lowest id.
+    """Fill vacancies from ``candidates``, preferring the node with the fewest replicas, then the lowest id.
 
     Groups are filled up to ``size``, by default up to `size_kept`.
     """
@@ -323,7 +338,7 @@ def _filled(
 
 
 def group_of_slot(reader: Reader, slot: int) -> GroupId:
-    """Return the execution group that owns ``slot``; slots are dealt round robin, for good."""
+    """Return the execution group that owns ``slot``. Slots are assigned round robin and never move."""
     formed = cluster(reader)
     if formed is None:
         raise CorruptionError("group 0 has not formed a cluster")
@@ -340,7 +355,7 @@ def slots_of(group: GroupId, group_count: int) -> bytes:
 
 # ------------------------------------------------------------------ applying
 class Management:
-    """`raftoral.machines.base.StateMachine` of group 0; it keeps no state of its own."""
+    """The `raftoral.machines.base.StateMachine` of group 0. All its state is in the transaction."""
 
     def apply(
         self, index: Index, at: Millis, command: bytes, txn: Transaction
@@ -422,7 +437,7 @@ class Management:
             return ["refused", error.code, str(error)], (Unreadable(str(error)),)
 
     def clock(self, reader: Reader) -> Millis:
-        """Return the stamp of the newest entry applied."""
+        """Return the timestamp of the last applied entry."""
         return Millis(int.from_bytes(reader.get(_CLOCK) or b"", "big"))
 
 
@@ -480,7 +495,7 @@ def _put_format(txn: Transaction, number: int) -> None:
 
 
 def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequence[Event]]:
-    """Give the next id, and a place in every group that has one free; a node in memory only learns."""
+    """Assign the next node id, and add the node to every group with a vacancy, or to some as a learner."""
     if not command.nonce:
         raise UsageError("a joining node brings a nonce, so that it may ask again")
     joined = txn.get(b"j/" + command.nonce.encode())
@@ -499,7 +514,7 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
     stay = staying(txn)
     former = node(txn, command.replaces) if command.replaces in stay else None
     name = command.name or (former.name if former is not None else f"node-{new}")
-    # In format 1 a leaving node keeps its name, and all nodes must decide alike.
+    # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
     named = [
         each
         for each in present
@@ -541,7 +556,7 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
 
 
 def _has_to_learn(former: Node | None, stay: list[Node]) -> bool:
-    """Tell whether a node in memory only learns; refuse it the place of one with a disk."""
+    """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk."""
     if former is None:
         return any(not each.in_memory for each in stay)
     if not former.in_memory:
@@ -553,9 +568,9 @@ def _has_to_learn(former: Node | None, stay: list[Node]) -> bool:
 
 
 def _let_learn(txn: Transaction, new: NodeId) -> None:
-    """Choose the groups of a node in memory, for good: those that the fewest learn.
+    """Assign an in-memory node permanently to the groups with the fewest learners.
 
-    It gets the share that it would have if all nodes had equally many places.
+    It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
     learning = {group: learners(txn).get(group, []) for group in groups(txn)}
     share = -(-replicas(txn) * len(learning) // len(staying(txn)))
@@ -591,7 +606,7 @@ def _put_moved_out(txn: Transaction, group: GroupId, out: list[NodeId]) -> None:
 
 
 def _put_node(txn: Transaction, new: Node) -> None:
-    # Without fields that say nothing new, so that states of two releases are equal.
+    # Omit trailing defaults, so that the states of two releases are equal.
     record = [new.name, new.address, new.http, new.zone, new.in_memory, new.learns]
     while not record[-1] and len(record) > 3:
         record.pop()
@@ -618,7 +633,7 @@ def _set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Seq
 
 # ------------------------------------------------------------------ moving
 def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
-    """Write who is meant to have a place, if the group is at rest; or take a move back."""
+    """Change a group's target voters. The group must be stable, unless this move reverts an earlier one."""
     members = _members_of(txn, b"g/", move.group)
     free = (
         move.into in may_vote(txn)
@@ -640,12 +655,12 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
 
 
 def may_grow(reader: Reader, members: Collection[NodeId]) -> bool:
-    """Return whether a move may add a voter to these. The first three places are filled without one."""
+    """Return whether a move may add a voter to ``members``. The first three voters are added without a move."""
     return commands.REPLICAS <= len(members) < replicas(reader)
 
 
 def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
-    """Return whether a move may drop one of these voters."""
+    """Return whether a move may remove a voter from ``members``."""
     return len(members) > replicas(reader)
 
 
@@ -660,7 +675,7 @@ def _close(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence
 
 # ------------------------------------------------------------------ leaving
 def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result, Sequence[Event]]:
-    """Mark a node as one that is to leave, and give its places to others."""
+    """Mark a node as leaving, and assign its replicas to other nodes."""
     if is_gone(txn, command.node):
         return ["ok", "gone"], ()
     if node(txn, command.node) is None:
@@ -694,7 +709,7 @@ def _fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequen
 
 
 def _place(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
-    """Note who is in a group, unless that is older than what is known."""
+    """Store a group's reported members, unless a newer report is stored."""
     if command.group not in groups(txn):
         raise UsageError(f"no execution group {command.group} is in the cluster")
     told = placed(txn, command.group)
@@ -742,10 +757,10 @@ def _definition(data: bytes) -> Definition:
 def _deploy(
     txn: Transaction, index: Index, now: Millis, data: bytes
 ) -> tuple[Result, Sequence[Event]]:
-    """Add the definition of a node that has its code.
+    """Add a definition on behalf of a node that has its code.
 
-    Runs of the version before go on to begin until other nodes have the code too: if this one died, nobody
-    could go on with a run of the new version.
+    New runs keep using the previous version until other nodes have the code too. Otherwise, if this node died, no
+    node could continue a run of the new version.
     """
     definition = _definition(data)
     begins = catalog.Standing()
@@ -764,7 +779,7 @@ def _deploy(
     if begins.state == catalog.ACTIVE:
         catalog.enact(
             txn, definition.name, definition.version, now
-        )  # It was deployed without code.
+        )  # It may have been deployed earlier as a draft, without code.
     return ["ok", added, index], (Deployed(definition),) if added else ()
 
 

@@ -1,9 +1,11 @@
-"""The messages of one group to others: kept until they are handled, and their fence.
+"""The outbox for messages to other groups, and the deduplication of messages from them.
 
-Owns the messages that `apply` writes and the record of which messages of other groups may still
-come. The leader delivers each message, as often as it takes, to the group that owns the slot of the
-receiver; there it comes as `Delivered`. The rules it keeps: a message stays until it was handled; a
-late copy of a handled message changes nothing, even if the group has forgotten what it was about.
+`apply` writes messages to the outbox. The leader resends each one, wrapped in `Delivered`, to the group that owns
+the receiver's slot until it is handled. Invariants:
+
+- A message stays in the outbox until it has been handled.
+- A late duplicate of a handled message changes nothing, even if the run that it concerned has been purged.
+
 Source: at-least-once delivery with a watermark for each sender, as in sliding-window protocols.
 """
 
@@ -27,10 +29,10 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 OUTBOX_MAX: Final = 100_000
-"""How many messages may wait before runs are kept from asking for more children."""
+"""The number of pending messages at which runs can no longer request children."""
 
 RELEASED_AT_ONCE: Final = 1_000
-"""How many runs one entry lets go of, so that no entry takes long."""
+"""The most runs that one entry releases per sender, so that every entry is quick to apply."""
 
 CANCEL, TERMINATE = "cancel", "terminate"
 CLOSED: Final = "its parent ended, or waits for it no longer"
@@ -38,12 +40,11 @@ CLOSED: Final = "its parent ended, or waits for it no longer"
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """Start this run: the leader makes a `StartRun` of it with what the definition adds.
+    """A message that starts a run. The leader completes it from the definition and sends it as a `StartRun`.
 
-    ``version`` 0 is the newest; ``input`` is packed, a list by position or a map by name. A start
-    that is rejected permanently is reported to ``parent`` (`children.refusal`). ``then`` says what
-    to do to the run once it is known to have been started: nothing, `CANCEL` or `TERMINATE`.
-    ``policy`` and ``restored`` are those of the start.
+    ``version`` 0 means the newest. ``input`` is a packed list (positional) or map (by name). A start that is
+    rejected permanently is reported to ``parent`` (`children.refusal`). ``then`` is what to do once the run is
+    known to have started: nothing, `CANCEL` or `TERMINATE`. ``policy`` and ``restored`` are as in `StartRun`.
     """
 
     run_id: RunId
@@ -58,9 +59,10 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """Take this command to the group of run or schedule ``to``; any answer but "later" will do.
+    """A message that carries ``command`` to the group of the run, schedule or queue ``to``.
 
-    ``about`` is the run of this group whose end it reports, if it reports one.
+    Any result other than a temporary refusal counts as handled. If the message reports the end of a run in this
+    group, ``about`` is that run's id.
     """
 
     to: str
@@ -72,10 +74,10 @@ Message: TypeAlias = Begin | Say
 
 
 def encode(message: Message) -> bytes:
-    """Return a message as it is stored."""
+    """Return a message in its stored form."""
     match message:
         case Begin():
-            fields = astuple(message)  # Release 0.3 does not know the last one.
+            fields = astuple(message)  # Release 0.3 does not know the last field.
             return pack_record(["begin", *(fields if message.restored else fields[:-1])])
         case Say(to, command, about):
             return pack_record(["say", to, command, about])
@@ -98,7 +100,7 @@ def post(step: CommandContext, message: Message) -> int:
 
 
 def drop(txn: Transaction, number: int) -> Message | None:
-    """Remove a message and return it; None if it is not there any more."""
+    """Remove a message and return it; None if it was already removed."""
     key = keyspace.message_key(number)
     data = txn.get(key)
     if data is None:
@@ -109,7 +111,7 @@ def drop(txn: Transaction, number: int) -> Message | None:
 
 
 def check_room(reader: Reader) -> None:
-    """Refuse, for now, to make more messages than can wait."""
+    """Raise a temporary refusal if the outbox is full."""
     if count(reader) >= OUTBOX_MAX:
         raise Refused(
             "unavailable",
@@ -118,7 +120,7 @@ def check_room(reader: Reader) -> None:
 
 
 def close(step: CommandContext, number: int, run_id: RunId, how: str) -> None:
-    """Cancel or terminate a run that message ``number`` begins, but not before it was begun."""
+    """Cancel or terminate the run that message ``number`` starts, deferring that until it has started."""
     key = keyspace.message_key(number)
     data = step.txn.get(key)
     if data is None:
@@ -135,7 +137,7 @@ def _post_close(step: CommandContext, run_id: RunId, how: str) -> None:
 
 
 def done(step: CommandContext, command: commands.OutboxDone) -> list[Any]:
-    """Remove messages that were handled; the answer says how many there were."""
+    """Remove handled messages. The result is the number removed."""
     removed = 0
     for number in command.numbers:
         message = drop(step.txn, number)
@@ -156,44 +158,44 @@ def done(step: CommandContext, command: commands.OutboxDone) -> list[Any]:
 
 
 def find(reader: Reader, number: int) -> Message | None:
-    """Return a message that waits; None if it does not any more."""
+    """Return a pending message; None if it has been removed."""
     data = reader.get(keyspace.message_key(number))
     return None if data is None else _decode(data)
 
 
 def _asked_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
-    """Return whether the parent of a run left it, was retried, and has asked for it again."""
+    """Return whether a run's parent closed it, was retried, and has requested it again."""
     asker, _, path, *_ = unpack_record(parent)
     child = reader.get(keyspace.child_key(asker, path))
     return child is not None and bool(unpack_record(child)[0] == run_id)
 
 
 def messages(reader: Reader, start: int = 0) -> Iterator[tuple[int, Message]]:
-    """Yield the messages that wait and their numbers, the oldest first, from ``start`` on."""
+    """Yield ``(number, message)`` for the pending messages from ``start`` on, oldest first."""
     for key, data in reader.scan(keyspace.MESSAGES, keyspace.message_key(start)):
         yield keyspace.number_of(key[2:]), _decode(data)
 
 
 def low(reader: Reader) -> int:
-    """Return the number of the oldest message that waits, or else of the next one there will be."""
+    """Return the number of the oldest pending message, or the next unused number if the outbox is empty."""
     for key, _ in reader.scan(keyspace.MESSAGES):
         return keyspace.number_of(key[2:])
     return last(reader) + 1
 
 
 def last(reader: Reader) -> int:
-    """Return the number of the newest message that there ever was; 0 if there was none."""
+    """Return the number of the last message ever posted; 0 if there was none."""
     return keyspace.number_of(reader.get(keyspace.LAST_MESSAGE))
 
 
 def count(reader: Reader) -> int:
-    """Return how many messages wait."""
+    """Return the number of pending messages."""
     return keyspace.number_of(reader.get(keyspace.count_key("outbox")))
 
 
 # ------------------------------------------------------------------ the receiver's side
 def take(step: CommandContext, group: int, number: int, low: int) -> bool:
-    """Return whether to handle message ``number`` of ``group``: it may be the first copy."""
+    """Advance the watermark of ``group``; return False if message ``number`` is below it, and so a duplicate."""
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")
     if number < keyspace.number_of(step.txn.get(keyspace.expected_key(group))):
@@ -203,13 +205,13 @@ def take(step: CommandContext, group: int, number: int, low: int) -> bool:
 
 
 def passed(step: CommandContext, command: commands.Passed) -> list[Any]:
-    """Note what another group has handled."""
+    """Advance another group's watermark."""
     pass_to(step, command.group, command.low)
     return ["ok"]
 
 
 def pass_to(step: CommandContext, group: int, low: int) -> None:
-    """Note that nothing of ``group`` below ``low`` comes any more, and let go of what it began."""
+    """Raise the watermark of ``group`` to ``low``, and release the runs that its earlier messages started."""
     key = keyspace.expected_key(group)
     if low > keyspace.number_of(step.txn.get(key)):
         step.txn.put(key, keyspace.u64(low))
@@ -217,7 +219,7 @@ def pass_to(step: CommandContext, group: int, low: int) -> None:
 
 
 def let_go(step: CommandContext) -> None:
-    """Let go of more of what messages began that cannot come again; some of it may be left over."""
+    """Release more runs whose start messages cannot arrive again. One call may not release all of them."""
     for group in [keyspace.number_of(key[2:]) for key, _ in step.txn.scan(keyspace.EXPECTED)]:
         _let_go(step, group)
 
@@ -234,7 +236,7 @@ def _let_go(step: CommandContext, group: int) -> None:
 
 
 def begun(step: CommandContext, run: Run) -> Run:
-    """Return the run with the message that asked for it, a copy of which may still come."""
+    """Return the run with its start message as ``origin``, which prevents a purge while duplicates may arrive."""
     if step.origin is None or run.origin >= step.origin:
         return run
     if run.origin:

@@ -1,6 +1,6 @@
-"""Which member of the group acts for a run: members that are up, owners, their epochs.
+"""Assign runs to owners, and track which members of the group are up.
 
-The rule it keeps: each change of the owner is a new epoch, the index of the entry that made it.
+Every change of owner starts a new epoch, whose number is the index of the entry that made the change.
 """
 
 from __future__ import annotations
@@ -27,35 +27,35 @@ if TYPE_CHECKING:
 NOBODY_YET: Final = "no member of the group is up yet"
 
 LACKING_MAX: Final = 1_000
-"""How many versions that nodes lack are remembered; the nodes report any other one again."""
+"""How many (node, version) pairs of missing code are kept. Nodes report any dropped pair again."""
 
 LOSSES_KEPT: Final = 16
-"""How many lost owners of a run are remembered, and how many starts of a member."""
+"""How many owner losses are kept per run, and how many starts per member."""
 
 
 def losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
-    """Return when a run lost an owner, the oldest first, on the group's clock.
+    """Return the times at which a run lost its owner, oldest first, on the group's clock.
 
-    An owner that was started again has lost what it had under way, however soon it was back.
+    A restart of the owner counts as a loss, however quick it was, because its attempts in flight are gone.
     """
     since = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
     return (*run.losses, *map(Millis, since))[-LOSSES_KEPT:]
 
 
 def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
-    """Return those of `losses` whose owner stopped or left on purpose: they never count towards parking."""
+    """Return the `losses` whose owner stopped or left on purpose. They never count towards parking."""
     starts = _starts(reader, run.owner)
     since = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
     return (*run.planned, *map(Millis, since))[-LOSSES_KEPT:]
 
 
 def is_stopping(reader: Reader, node: NodeId) -> bool:
-    """Return whether a member stops or leaves on purpose."""
+    """Return whether a member is stopping or leaving on purpose."""
     return reader.get(keyspace.stopping_key(node)) is not None
 
 
 def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
-    """Return the last starts of a member: the index of its entry, when, and True after a planned stop."""
+    """Return a member's recent starts as ``[index, time]``, with True appended after a planned stop."""
     data = reader.get(keyspace.starts_key(node))
     return [] if data is None else unpack_record(data)
 
@@ -69,7 +69,7 @@ def own_slots(step: CommandContext, command: commands.OwnSlots) -> Result:
 
 
 def publish(step: CommandContext, command: commands.Publish) -> Result:
-    """Note a member that is up; a new incarnation of it gets the parked runs to try."""
+    """Mark a member as up, and assign it the parked runs that have no owner."""
     if command.node == NOBODY:
         raise UsageError("node 0 is nobody")
     known = runs.members(step.txn)
@@ -95,7 +95,7 @@ def publish(step: CommandContext, command: commands.Publish) -> Result:
 
 
 def take_over(step: CommandContext, command: commands.TakeOver) -> Result:
-    """Spread some runs of the lost node over the living members."""
+    """Mark a member as down, and spread a batch of its runs over the members that are up."""
     if command.lost == NOBODY:
         raise UsageError("node 0 is nobody")
     known = runs.members(step.txn)
@@ -107,7 +107,7 @@ def take_over(step: CommandContext, command: commands.TakeOver) -> Result:
         _store_members(step.txn, known)
         if command.planned:
             step.txn.put(keyspace.stopping_key(command.lost), b"")
-    # The proposer's list may be old; a run that goes to a member that is down would rest there.
+    # The proposer's list may be stale, and a run assigned to a member that is down would be stuck there.
     heirs = [node for node in command.members if known.get(node, ("", False))[1]]
     moved = list(islice(runs.owned_ids(step.txn, command.lost), command.limit))
     for run_id in moved:
@@ -116,7 +116,7 @@ def take_over(step: CommandContext, command: commands.TakeOver) -> Result:
 
 
 def hand_over(step: CommandContext, command: commands.HandOver) -> Result:
-    """Give a run to one member, or to one that has not given it up yet."""
+    """Move a run to the given member, or else to a member that has not yet refused it."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
@@ -146,7 +146,7 @@ def hand_over(step: CommandContext, command: commands.HandOver) -> Result:
 
 
 def migrate(step: CommandContext, command: commands.Migrate) -> Result:
-    """Give a run other code, which its owner has compared with the history."""
+    """Switch a run to another version, which its owner has checked against the history."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or (run.epoch, run.chain) != (command.epoch, command.chain):
         return ["refused", "stale", "the run has gone on, or has another owner"]
@@ -156,7 +156,7 @@ def migrate(step: CommandContext, command: commands.Migrate) -> Result:
         catalog_index=command.catalog_index,
         epoch=Epoch(step.index),
         refused=(),
-        # Attempts are counted by them, and those before this epoch too.
+        # Attempts are counted from the losses, so keep those from before this epoch.
         losses=losses(step.txn, run),
         planned=planned_losses(step.txn, run),
         newest=False,
@@ -167,9 +167,9 @@ def migrate(step: CommandContext, command: commands.Migrate) -> Result:
 
 
 def chosen(reader: Reader, command: commands.StartRun) -> NodeId:
-    """Return the owner of a new run: the node that the command names, if it is up and has the code.
+    """Return the owner for a new run: the node that the command names, if it is up and has the code.
 
-    Else any member that has it; 0 if none is up.
+    Otherwise choose among the members that are up, preferring those with the code. Return 0 if none is up.
     """
     up = runs.members_up(reader)
     lacking = _lacking(reader)
@@ -178,7 +178,7 @@ def chosen(reader: Reader, command: commands.StartRun) -> NodeId:
 
 
 def _lacking(reader: Reader) -> list[list[Any]]:
-    """Return which nodes said that they lack the code of which version."""
+    """Return ``[node, workflow, version]`` for each version whose code a node has reported as missing."""
     data = reader.get(keyspace.LACKING)
     return [] if data is None else unpack_record(data)
 
@@ -191,7 +191,7 @@ def _store_lacking(txn: Transaction, lacking: list[list[Any]]) -> None:
 
 
 def housed(step: CommandContext, run: Run) -> Run:
-    """Return a run that begins, or begins again, with an owner, a new epoch and its status."""
+    """Return a retried or forked run with an owner, a new epoch and the matching status."""
     owner = home_of(run.id, runs.members_up(step.txn))
     return run._replace(
         owner=owner,
@@ -212,9 +212,9 @@ def _assign(
     lost: bool = False,
     on_purpose: bool = False,
 ) -> None:
-    """Give a run to ``owner`` under a new epoch; `NOBODY` parks it, for ``reason``.
+    """Assign a run to ``owner`` under a new epoch. `NOBODY` parks it with ``reason``.
 
-    ``lost`` says that the attempts of its owner are lost.
+    ``lost`` means that the previous owner's attempts in flight are lost.
     """
     run = runs.find(step.txn, run_id)
     assert run is not None, "an index names a run that is not there"

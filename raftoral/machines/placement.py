@@ -1,6 +1,6 @@
-"""Where things belong, by hash alone, so that every node gives the same answer.
+"""Map run ids to slots and to owners by hashing, so that every node computes the same placement.
 
-Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (rendezvous).
+Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (rendezvous hashing).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def slot_of(run_id: str) -> int:
 def home_of(run_id: RunId, nodes: Iterable[NodeId]) -> NodeId:
     """Return the node among ``nodes`` that should own the run; `NOBODY` if there are none.
 
-    When a node leaves, only its own runs find another home.
+    When a node leaves, only its own runs are reassigned.
     """
     best, home = b"", NOBODY
     for node in sorted(nodes):

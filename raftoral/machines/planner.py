@@ -1,8 +1,11 @@
-"""Which node gets which place next, so that groups are spread evenly over nodes and zones.
+"""Plan replica moves that spread the groups evenly over nodes and zones.
 
-Pure: group 0's leader asks it and proposes the one move that it names. The rules it keeps: nothing moves
-while a node leaves; few groups change at a time; no move lowers the number of zones that a group is in,
-unless the group shrinks and has to lose one. Groups get the cluster's number of replicas before anything moves for balance.
+The functions are pure. Group 0's leader calls `next_move` and proposes the move that it returns. Invariants:
+
+- Nothing moves while a node is leaving.
+- Only a few groups change at a time.
+- No move reduces the number of zones that a group spans, unless the group shrinks and has to lose one.
+- Groups reach the cluster's number of replicas before anything moves for balance.
 """
 
 from __future__ import annotations
@@ -22,12 +25,12 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
 
 MOVES_MAX: Final = 4
-"""How many groups change their members at once."""
+"""How many groups may change their members at the same time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The next move, or None, and the reason in words."""
+    """The next move, or None, with a human-readable reason."""
 
     move: MoveMember | None
     why: str
@@ -36,9 +39,9 @@ class Plan:
 def next_move(
     reader: Reader, heard: Collection[NodeId], up: Collection[NodeId] | None = None
 ) -> Plan:
-    """Return the next step towards equal places, given the nodes that were ``heard`` lately.
+    """Return the next move towards a balanced cluster.
 
-    ``up`` are those of them that respond now; by default all.
+    ``heard`` are the nodes that have responded recently. ``up`` are those that respond now; by default all of them.
     """
     up = heard if up is None else up
     if leaving := management.leaving(reader):
@@ -59,7 +62,7 @@ def next_move(
 
 
 def places(reader: Reader, heard: Collection[NodeId]) -> Counter[NodeId]:
-    """Return how many places each node has that may vote and was ``heard`` lately; 0 included."""
+    """Return the number of replicas, possibly 0, on each node in ``heard`` that may vote."""
     found = Counter({node: 0 for node in management.may_vote(reader) if node in heard})
     for members in management.groups(reader).values():
         found.update(node for node in members if node in found)
@@ -67,9 +70,9 @@ def places(reader: Reader, heard: Collection[NodeId]) -> Counter[NodeId]:
 
 
 def leaders(meant: Mapping[GroupId, Collection[NodeId]]) -> dict[GroupId, NodeId]:
-    """Return which member is to lead each group: as evenly as the members allow.
+    """Return the preferred leader of each group, spread as evenly as the memberships allow.
 
-    It depends on the members alone, so a crash changes nothing for groups that it does not touch.
+    The result depends only on the memberships, so a crash does not affect groups that the node is not in.
     """
     has = Counter(node for members in meant.values() for node in members)
     leads: Counter[NodeId] = Counter()
@@ -83,7 +86,7 @@ def leaders(meant: Mapping[GroupId, Collection[NodeId]]) -> dict[GroupId, NodeId
             chosen[group] = first(group)
             leads[chosen[group]] += 1
     changed = True
-    while changed:  # Each turn brings two nodes nearer to each other, so it ends.
+    while changed:  # Each change narrows the gap between two nodes, so the loop terminates.
         changed = False
         for group, leader in chosen.items():
             if leads[leader] - leads[other := first(group)] > 1:
@@ -96,7 +99,7 @@ def leaders(meant: Mapping[GroupId, Collection[NodeId]]) -> dict[GroupId, NodeId
 def _taken_back(
     reader: Reader, group: GroupId, members: Collection[NodeId], heard: Collection[NodeId]
 ) -> Plan | None:
-    """Return the way back from a move to a node that has been silent since."""
+    """Return a plan that reverts a move whose target node has stopped responding; None if there is none."""
     for silent in sorted({*members} - {*heard}):
         for before in management.moved_out(reader, group):
             if before in heard and management.may_enter(reader, group, before):
@@ -106,7 +109,7 @@ def _taken_back(
 
 
 class _Board:
-    """The groups at rest, and the places of all nodes that can have some."""
+    """Finds moves, given the stable groups and the number of replicas on each eligible node."""
 
     def __init__(
         self, reader: Reader, groups: dict[GroupId, list[NodeId]], load: Counter[NodeId]
@@ -118,11 +121,11 @@ class _Board:
         self._ranked = sorted(load, key=lambda node: (load[node], node))
 
     def resized(self, up: Collection[NodeId]) -> Plan | None:
-        """Return a move that brings a group nearer to the cluster's number of replicas."""
+        """Return a move that takes a group closer to the cluster's number of replicas."""
         for group, members in self._groups.items():
             why = f"it has {len(members)} of {management.replicas(self._reader)} replicas"
             if management.may_shrink(self._reader, members):
-                # A silent member first: dropping another one could leave the group without a spare voter.
+                # Remove an unresponsive member first: removing another could leave no spare voter.
                 *_, out = max(
                     (each not in up, self._gain(group, each, NOBODY), self._load[each], each)
                     for each in members
@@ -139,7 +142,7 @@ class _Board:
         return None
 
     def without_silent(self) -> Plan | None:
-        """Return a move that replaces a node that has been silent for long."""
+        """Return a move that replaces a node that has not responded for a long time."""
         for group, members in self._groups.items():
             for out in members:
                 fit = [into for into in self._ranked if self._fits(group, out, into)]
@@ -150,7 +153,7 @@ class _Board:
         return None
 
     def more_zones(self) -> Plan | None:
-        """Return a move that brings a group into one more zone."""
+        """Return a move that spreads a group over one more zone."""
         count = len({self._zones[node] for node in self._ranked})
         for group, members in self._groups.items():
             if self._spread(members) >= min(count, len(members)):
@@ -165,7 +168,7 @@ class _Board:
         return None
 
     def more_even(self) -> Plan | None:
-        """Return a move from a node with many places to one with two fewer or less."""
+        """Return a move from a node to one that has at least two fewer replicas."""
         load = self._load
         for into in self._ranked:
             for out in reversed(self._ranked):
@@ -184,7 +187,7 @@ class _Board:
         return into not in self._groups[group] and management.may_enter(self._reader, group, into)
 
     def _gain(self, group: GroupId, out: NodeId, into: NodeId) -> int:
-        """Return by how many zones a group would be in more."""
+        """Return the number of zones that a group would gain by the move; negative for a loss."""
         members = self._groups[group]
         after = [into if node == out else node for node in members]
         return self._spread(after) - self._spread(members)

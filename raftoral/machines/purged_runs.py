@@ -1,9 +1,8 @@
-"""The ids of runs that were removed: still taken, though history and result are gone.
+"""Tombstones of purged runs, which keep an id reserved after the run's history and result are deleted.
 
-Owns a short record of each: digests of its id, of its workflow and input, and how it ended. The rule
-it keeps: one id is one run for as long as the run said when it started. The ids of
-children are not kept: only a message of their parent begins them, and `raftoral.machines.outbox`
-drops late copies of those.
+A tombstone holds digests of the id, the workflow and the input, and the run's final status. It guarantees that an
+id names one run for the whole ``id_retention`` that the run started with. Children have no tombstones: only a
+message from the parent can start a child, and `raftoral.machines.outbox` drops late duplicates of those.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ if TYPE_CHECKING:
 
 
 class Removed(NamedTuple):
-    """What is known of a run that was removed.
+    """The tombstone of a purged run.
 
-    ``work`` is `work_of` its workflow and input, ``request`` the digest of the request that began it.
-    Its id is free once the group's age is ``free_at``.
+    ``work`` is `work_of` its workflow and input, and ``request`` is the digest of the request that started it.
+    The id is released when the group's age reaches ``free_at``.
     """
 
     work: bytes
@@ -36,12 +35,12 @@ class Removed(NamedTuple):
 
 
 def digest(text: str) -> bytes:
-    """Return eight bytes for a text, none for an empty one."""
+    """Return an eight-byte digest of a string, or empty bytes for an empty string."""
     return blake2b(text.encode(), digest_size=8).digest() if text else b""
 
 
 def work_of(name: str, input_hash: bytes) -> bytes:
-    """Return eight bytes for what a run does: its workflow and its input."""
+    """Return an eight-byte digest of a run's workflow and input."""
     return blake2b(pack_record([name, input_hash]), digest_size=8).digest()
 
 
@@ -50,7 +49,7 @@ def _mark(run_id: RunId) -> bytes:
 
 
 def remember(txn: Transaction, run: Run) -> None:
-    """Keep the id of a run whose record is removed, if its time is not over."""
+    """Store a tombstone for a run that is being purged, if its id stays reserved for longer than its history."""
     if "/" in run.id or run.id_retention <= run.retention:
         return
     work, request = work_of(run.name, run.input_hash), digest(run.request)
@@ -61,18 +60,18 @@ def remember(txn: Transaction, run: Run) -> None:
 
 
 def find(reader: Reader, run_id: RunId) -> Removed | None:
-    """Return what is known of a run that was removed, or None."""
+    """Return the tombstone of a purged run, or None."""
     data = reader.get(keyspace.REMOVED_IDS + _mark(run_id))
     return None if data is None else Removed(*unpack_record(data))
 
 
 def free(txn: Transaction, run_id: RunId, known: Removed) -> None:
-    """Remove the record of a removed run, so that its id is free again."""
+    """Delete a tombstone, which releases its id."""
     _free(txn, keyspace.u64(known.free_at) + _mark(run_id))
 
 
 def free_old(txn: Transaction, age: Millis, limit: int) -> int:
-    """Forget at most ``limit`` runs whose time is over; return how many."""
+    """Delete at most ``limit`` expired tombstones; return the number deleted."""
     keys = (key[len(keyspace.FREE_IDS) :] for key, _ in txn.scan(keyspace.FREE_IDS))
     old = list(takewhile(lambda key: keyspace.number_of(key[:8]) <= age, islice(keys, limit)))
     for key in old:
@@ -86,7 +85,7 @@ def _free(txn: Transaction, key: bytes) -> None:
 
 
 def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:
-    """Return the code and the message of a refusal, for a run that has no record."""
+    """Return the error code and message for a run that has no record."""
     known = find(reader, run_id)
     if known is None:
         return "unknown_run", f"no run is called {run_id!r} (or it was forgotten after its time)"
@@ -94,6 +93,6 @@ def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:
 
 
 def absence_of(run_id: RunId, known: Removed) -> tuple[str, str]:
-    """Return the same for a run that was removed."""
+    """Return the error code and message for a purged run."""
     about = f"run {run_id} has ended ({known.status})"
     return "result_expired", f"{about}; its history and result were removed after their time"

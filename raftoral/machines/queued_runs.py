@@ -1,12 +1,12 @@
-"""Runs that wait in a queue before they begin, and keep their permit to their end.
+"""Runs that wait in a queue before they start, and hold their permit until they end.
 
-Such a run is paused until its queue lets it go on. The queue is often in another group, so both talk by the
-outbox: nothing is lost, nothing counts twice. The permit belongs to the run and not to a node, so it needs
-no lease: however many owners the run has, it is one run.
+Such a run is paused until its queue grants the permit. The queue is often in another group, so the two
+communicate through the outbox, which loses nothing and deduplicates. The permit belongs to the run, not to a
+node, so it needs no lease and survives a change of owner.
 
-A run has two holds, and continues when both are lifted: it has its permit, and no user has paused it. A grant lifts
-only the first. Pausing a waiting run gives up its place, and resuming it asks for a new one. Entries of release 0.3
-set neither `Run.user_paused` nor `Run.needs_permit`; for those the reason of the pause identifies a waiting run.
+A run continues once it has its permit and no user has paused it. A grant does not lift a user's pause. Pausing a
+waiting run removes it from the queue, and resuming it enqueues it again. Entries of release 0.3 set neither
+`Run.user_paused` nor `Run.needs_permit`; for those the reason of the pause identifies a waiting run.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ REASON: Final = "it waits in queue "
 
 
 def ask(step: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
-    """Return the run with a place in a queue, and ask there for its permit."""
+    """Post a permit request to a queue; return the run with its ``queue`` field set."""
     outbox.check_room(step.txn)
-    again = f" {run.length}" if run.needs_permit else ""  # One entry may ask more than once.
+    again = f" {run.length}" if run.needs_permit else ""  # One entry may request several times.
     name = f"R{blake2b(f'{run.id} {step.index}{again}'.encode(), digest_size=16).hexdigest()}"
     command = AskPermits(
         NOBODY, name, 1, [], [1], [queue], [key], [priority], [step.now], run_id=run.id
@@ -41,7 +41,7 @@ def ask(step: CommandContext, run: Run, queue: str, key: str, priority: int) -> 
 
 
 def reason_of(run: Run) -> str:
-    """Return why a run is paused that waits in its queue."""
+    """Return the pause reason of a run that waits in its queue."""
     return f"{REASON}{run.queue[1]}"
 
 
@@ -51,19 +51,19 @@ def waits(run: Run) -> bool:
 
 
 def is_withdrawn(run: Run) -> bool:
-    """Return whether a run has given up its place, because a user paused it while it waited."""
+    """Return whether a run has left its queue because a user paused it while it waited."""
     return run.user_paused and run.needs_permit
 
 
 def lacks_permit(run: Run) -> bool:
-    """Return whether none of a run's code may take effect yet, because of its queue."""
+    """Return whether the run still lacks its queue's permit, so that none of its code may take effect."""
     return run.needs_permit or waits(run)
 
 
 def as_grant(message: bytes) -> bytes:
-    """Return the command of an outbox message, with a queue's grant as a `Grant`.
+    """Return the command of an outbox message, with a queue's grant converted to a `Grant`.
 
-    A queue does not know the cluster's format, so it posts the `Resume` that every release can read.
+    A queue does not know the cluster's format, so it posts a `Resume`, which every release can read.
     """
     command = decode(message)
     if isinstance(command, Resume):
@@ -72,14 +72,14 @@ def as_grant(message: bytes) -> bytes:
 
 
 def ask_again(step: CommandContext, run_id: RunId) -> None:
-    """Ask for the permit of a live run once more; if it goes on already, it does."""
+    """Request a live run's permit again. A run that has already started keeps running."""
     run = runs.find(step.txn, run_id)
     if run is not None and run.queue and not is_withdrawn(run):
         runs.put(step.txn, ask(step, run, *run.queue[1:]), run)
 
 
 def leave(step: CommandContext, run: Run, session: str = "") -> None:
-    """Give back the place or the permit of a run, if it has a queue; or those of an earlier ``session``."""
+    """Release a queued run's position or permit, or that of its earlier ``session``."""
     if run.queue:
         name, queue = session or run.queue[0], run.queue[1]
         outbox.post(step, Say(queue, AskPermits(NOBODY, name, 2, ended=[name]).encode()))

@@ -1,15 +1,17 @@
-"""Named queues: how many calls run at once in the whole cluster, and how many begin in a time.
+"""Named queues: cluster-wide concurrency and rate limits for calls.
 
-A queue belongs to one group, by its name. The node that owns a run asks there for a *permit* before it
-begins a call; it keeps the permit while the call runs, and gives it back. The rules kept here: no more
-permits are held than the limits allow; who waits gets one in the order of priority, then of age; a permit
-ends only when its node gives it back, or with the node's *session*.
+A queue's name determines its group. Before a run's owner starts a call, it requests a *permit* from that group.
+It holds the permit while the call runs and then releases it. A queued run also holds a permit, until it ends
+(`raftoral.machines.queued_runs`). Invariants:
 
-A run that waits before it begins has a permit too, until it ends (`raftoral.machines.queued_runs`).
+- No more permits are held than the limits allow.
+- Waiting calls are granted permits by priority, then by age.
+- A permit ends only when its node releases it or the node's *session* ends.
 
-A session is what one process of a node has asked for. It ends when a later process of that node says so,
-or when the leader has heard nothing of it for `LAPSED_S`. By then the node has stopped its calls: it does so
-`LEASE_S` after it sent the last turn that was answered. The group's clock, which may jump, ends nothing.
+A session groups the requests of one process of a node; each of its messages is a *turn*. The session ends when a
+later process of that node says so, or when the leader has seen no new turn for `LAPSED_S`. By then the node has
+stopped its calls, which it does `LEASE_S` after sending the last turn that got a response. The group's clock can
+jump, so it never ends a session.
 
 Source: leases as in Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism".
 """
@@ -39,19 +41,20 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 LEASE_S: Final = 8.0
-"""How long a node may use its permits after it sent a turn that was answered."""
+"""How long a node may use its permits after sending a turn that got a response."""
 
 LAPSED_S: Final = 12.0
-"""How long a leader hears nothing new of a session until it ends it; the difference is for stopping calls."""
+"""How long a leader waits for a new turn before it ends a session. The margin over `LEASE_S` lets calls stop."""
 
 SESSION_LENGTH_MAX: Final = 40
 
 
 class Queue(NamedTuple):
-    """A queue as its group keeps it.
+    """The stored state of a queue.
 
-    ``limits`` are those in force, None if nobody has declared the queue yet: then nothing begins.
-    ``declared`` is what code said last. ``begun`` counts what began since there is this rate.
+    ``limits`` are the limits in force. They are None until the queue is declared, and nothing is granted until
+    then. ``declared`` are the limits that application code last declared. ``begun`` counts grants, and indexes
+    the ring buffer of their times.
     """
 
     name: str
@@ -63,7 +66,7 @@ class Queue(NamedTuple):
 
 
 class Session(NamedTuple):
-    """What one process of ``node`` has asked for, in so many turns; or the place of a run in its queue."""
+    """The session of one process of ``node``, or of the queued run ``run_id``. ``turn`` is its latest turn."""
 
     name: str
     node: NodeId
@@ -72,7 +75,7 @@ class Session(NamedTuple):
 
 
 class _Ticket(NamedTuple):
-    """A call that waits for a permit or holds one; ``order`` is its place among those of its ``lane``."""
+    """A call that waits for a permit or holds one. ``order`` is its sort key within its ``lane``."""
 
     queue: str
     lane: bytes
@@ -81,7 +84,7 @@ class _Ticket(NamedTuple):
 
 # ------------------------------------------------------------------ commands
 def put(step: CommandContext, command: commands.PutQueue) -> Result:
-    """Set the limits of a queue. What code declares counts if it differs from what code said before."""
+    """Set a queue's limits. Limits declared by code apply only if they differ from the previous declaration."""
     name = check_key(command.queue)
     check_slot(step.txn, name)
     limits = Limits(command.concurrency, command.rate, Millis(command.per), command.per_key)
@@ -104,11 +107,11 @@ def put(step: CommandContext, command: commands.PutQueue) -> Result:
 
 
 def ask(step: CommandContext, command: commands.AskPermits) -> Result:
-    """Take a turn of a session: what it gives back, and what it asks for.
+    """Apply one turn of a session: release some permits and request others.
 
-    The answer has the numbers of the calls that hold a permit: of those asked for now, or of all if there
-    are none; and, to a first turn, the names of the other sessions of that node. A session that is not
-    known any more gets ``["ok", "ended"]``.
+    The result lists the calls that hold a permit: among those requested in this turn, or among all of the
+    session's calls if it requests none. For a first turn, it also lists the node's other sessions. A session that
+    no longer exists gets ``["ok", "ended"]``.
     """
     name = command.session
     if not (name.isascii() and name.isalnum() and len(name) <= SESSION_LENGTH_MAX):
@@ -146,7 +149,7 @@ def ask(step: CommandContext, command: commands.AskPermits) -> Result:
 
 
 def tend(step: CommandContext, command: commands.TendQueues) -> Result:
-    """End the sessions that have taken no turn since, and grant what time allows by now."""
+    """End the given sessions unless they have had a newer turn, and grant what the rate limits now allow."""
     if len(command.sessions) != len(command.turns):
         raise UsageError("each session has a turn")
     changed = [queue.name for queue in queues(step.txn) if queue.waiting]
@@ -162,7 +165,7 @@ def tend(step: CommandContext, command: commands.TendQueues) -> Result:
 def _enter(
     step: CommandContext, session: str, number: int, queue: str, key: str, priority: int, since: int
 ) -> str:
-    """Put a call where it waits for a permit; return its queue."""
+    """Enqueue a call; return the name of its queue."""
     check_key(queue)
     check_slot(step.txn, queue)
     call = _call(session, number)
@@ -180,7 +183,7 @@ def _enter(
 
 
 def _leave(step: CommandContext, session: str, number: int) -> str:
-    """Drop a call, whether it waits or holds a permit; return its queue, empty if it is not there."""
+    """Remove a call, whether it waits or holds a permit; return its queue's name, or "" for an unknown call."""
     call = _call(session, number)
     held = step.txn.get(_HELD + call)
     data = held or step.txn.get(_WAITING + call)
@@ -202,21 +205,21 @@ def _leave(step: CommandContext, session: str, number: int) -> str:
 
 
 def _end(step: CommandContext, name: str) -> list[str]:
-    """End a session with all its calls; return their queues."""
+    """End a session and remove its calls; return the names of their queues."""
     step.txn.delete(_session_key(name))
     numbers = [*_numbers(step.txn, _HELD, name), *_numbers(step.txn, _WAITING, name)]
     return [_leave(step, name, number) for number in numbers]
 
 
 def end_runs(step: CommandContext) -> None:
-    """Drop what all runs have in the queues of this group; they ask again."""
+    """End the sessions of all queued runs. The runs then request their permits again."""
     for key, _ in list(step.txn.scan(_RUNS)):
         _end(step, key[len(_RUNS) :].decode())
 
 
 # ------------------------------------------------------------------ granting
 def _grant(step: CommandContext, names: Iterable[str]) -> None:
-    """Give permits to those who wait in these queues, as far as the limits allow."""
+    """Grant permits to the calls that wait in these queues, as far as the limits allow."""
     for name in dict.fromkeys(filter(None, names)):
         while (queue := find(step.txn, name)) and (head := _next(step.txn, queue, step.now)):
             order, lane = head
@@ -237,7 +240,7 @@ def _grant(step: CommandContext, names: Iterable[str]) -> None:
 
 
 def _tell(step: CommandContext, name: str, number: int) -> None:
-    """Bring the news of a permit to who waits for it: a node, or a run in another group."""
+    """Notify the holder of a new permit: a node by an event, or a run through the outbox."""
     holder = session(step.txn, name)
     if holder is not None and holder.run_id:
         resume = Resume(RunId(holder.run_id), request=name)
@@ -247,12 +250,12 @@ def _tell(step: CommandContext, name: str, number: int) -> None:
 
 
 def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
-    """Return the call that may begin now, as order and lane; None if there is none."""
+    """Return ``(order, lane)`` of the next call that may start now; None if there is none."""
     limits = queue.limits
     if limits is None or not queue.waiting or queue.held >= limits.concurrency:
         return None
     if limits.rate < NO_LIMIT:
-        # As many calls ago: the time must be over since then.
+        # The call that started `rate` calls ago must be at least one period old.
         begun = reader.get(_begin_key(queue, limits.rate))
         if begun is not None and keyspace.number_of(begun) + limits.per > now:
             return None
@@ -263,9 +266,9 @@ def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | No
 
 
 def _look_at(step: CommandContext, queue: Queue, lane: bytes, more: int) -> None:
-    """Have the first call of a lane stand where permits are granted, unless the lane is full.
+    """Update a lane's entry in the ready index: its first waiting call, unless the lane is at its limit.
 
-    A lane is all calls of one key. ``more`` is by how many its permits have changed.
+    A lane holds all calls with the same key. ``more`` is the change in the number of permits that it holds.
     """
     key = _of(b"l", queue.name) + lane
     data = step.txn.get(key)
@@ -288,7 +291,7 @@ def _look_at(step: CommandContext, queue: Queue, lane: bytes, more: int) -> None
 
 
 def _keep_begins(step: CommandContext, queue: Queue) -> Queue:
-    """Return the queue with the newest begins where its rate, which may be another now, looks for them."""
+    """Rebuild the ring buffer of recent grant times for the queue's new rate; return the updated queue."""
     prefix = _of(b"b", queue.name)
     begins = sorted(data for _, data in step.txn.scan(prefix))
     keyspace.clear(step.txn, prefix)
@@ -301,13 +304,13 @@ def _keep_begins(step: CommandContext, queue: Queue) -> Queue:
 
 # ------------------------------------------------------------------ reading
 def find(reader: Reader, name: str) -> Queue | None:
-    """Return a queue; None if nobody has ever named it."""
+    """Return a queue; None if it is neither declared nor in use."""
     data = reader.get(_QUEUES + name.encode())
     return None if data is None else _queue(name, data)
 
 
 def queues(reader: Reader) -> Iterator[Queue]:
-    """Yield the queues of the group by name."""
+    """Yield the group's queues, ordered by name."""
     for key, data in reader.scan(_QUEUES):
         yield _queue(key[len(_QUEUES) :].decode(), data)
 
@@ -319,13 +322,13 @@ def session(reader: Reader, name: str) -> Session | None:
 
 
 def sessions(reader: Reader) -> Iterator[Session]:
-    """Yield the sessions of nodes that have not ended."""
+    """Yield the open sessions of nodes."""
     for key, data in reader.scan(_SESSIONS):
         yield Session(key[len(_SESSIONS) :].decode(), *unpack_record(data))
 
 
 def may_grant(reader: Reader, now: Millis) -> bool:
-    """Return whether a call may begin because time has passed."""
+    """Return whether any queue can grant a permit at ``now``."""
     return any(_next(reader, queue, now) for queue in queues(reader))
 
 
@@ -333,12 +336,12 @@ def may_grant(reader: Reader, now: Millis) -> bool:
 _QUEUES: Final = b"q/q/"
 _SESSIONS: Final = b"q/s/"
 _RUNS: Final = b"q/u/"
-"""The sessions of runs: there may be very many, and no leader looks after them."""
+"""The sessions of runs have their own prefix: there can be very many, and leaders need not expire them."""
 _WAITING: Final = b"q/t/"
 _HELD: Final = b"q/h/"
 _LANE_BYTES: Final = 8
 _NO_KEY: Final = bytes(_LANE_BYTES)
-"""The lane of the calls without a key, which no limit of a key holds up."""
+"""The lane of calls without a key. The per-key limit does not apply to it."""
 
 
 def _of(what: bytes, queue: str) -> bytes:
@@ -350,7 +353,7 @@ def _session_key(name: str) -> bytes:
 
 
 def _begin_key(queue: Queue, rate: int) -> bytes:
-    """Return where the begin of the next call goes: in place of the one that is ``rate`` calls older."""
+    """Return the ring-buffer key for the next grant's time. It holds the time of the grant ``rate`` calls earlier."""
     return _of(b"b", queue.name) + keyspace.u64(queue.begun % rate)
 
 
@@ -370,6 +373,6 @@ def _queue(name: str, data: bytes) -> Queue:
 def _store(step: CommandContext, queue: Queue) -> None:
     key = _QUEUES + queue.name.encode()
     if queue.limits is None and not queue.held and not queue.waiting:
-        step.txn.delete(key)  # Only a mistyped name.
+        step.txn.delete(key)  # Never declared and now unused: probably a mistyped name.
     else:
         step.txn.put(key, pack_record(queue[1:]))

@@ -1,8 +1,8 @@
-"""A new cluster from the states of another one: what they keep, and what begins anew.
+"""Bootstrap a new cluster from the states of another, as in a restore or a recovery.
 
-Owns changes of states that are made outside any log, before the new cluster runs. The rules it keeps:
-definitions stay; no id of a node is given twice; everything else of the topology is made by the
-same commands as in any new cluster, so there is no second way to form one.
+These functions change state outside any log, before the new cluster runs. Definitions are kept, and no node id is
+reused. The rest of the topology is created by the same commands as in any new cluster, so that there is only one
+way to bootstrap.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 GAP: Final = 2**20
-"""By how much numbers go on behind those that may have been given and are not known here."""
+"""How far counters skip ahead, to pass any number that the old cluster may have used after this state."""
 
 _NODES: Final = b"n/"
 _GONE: Final = b"x/"
 _KEPT: Final = (*catalog.PREFIXES, tokens.REVOKED, management.CODEC, *encryption_keys.KEPT, _GONE)
-"""No tokens: some may have been revoked since the state was taken."""
+"""Tokens are not kept: some may have been revoked after the state was saved."""
 
 
 def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
-    """Make group 0's state that of the new ``cluster`` with one node; return the node's id.
+    """Turn group 0's state into that of a new ``cluster`` with one node; return that node's id.
 
-    ``index`` is where the state stands. All nodes of before count as gone.
+    ``index`` is the state's last applied index. All previous nodes are marked as having left.
     """
     formed = management.cluster(txn)
     if formed is None:
@@ -63,11 +63,11 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
 
 
 def ask_again(step: CommandContext) -> None:
-    """Let an execution group go on beside groups whose states are from other moments.
+    """Reconcile an execution group with other groups whose states were saved at different times.
 
-    Another group may have forgotten what this one has settled with it, or know more than this one. So
-    every run and schedule asks once more for the child that it waits for, which begins it, or joins it and
-    is told its end, and for its place in a queue; and messages get numbers that no group has seen.
+    Another group may have lost messages that it had acknowledged, or may be ahead of this one. So every run and
+    schedule requests the children that it awaits again, which starts each child, or joins it and reports its end.
+    Queued runs request their permits again, and message numbers skip ahead to values that no group has seen.
     """
     txn = step.txn
     txn.put(keyspace.LAST_MESSAGE, keyspace.u64(outbox.last(txn) + GAP))

@@ -1,8 +1,8 @@
-"""The mark of runs whose newest steps may be lost, after a restore or a recovery.
+"""Mark runs whose most recent steps may have been lost in a restore or a recovery.
 
-Ordinary steps are simply repeated. A marked run parks before it starts an ``at_most_once`` step, which the lost
-cluster may have done, until a user resumes it. Children inherit the mark, and so do the runs that schedules start for
-times in the lost period. Key: ``R`` is that period.
+Ordinary steps are simply repeated. But the lost cluster may already have executed an ``at_most_once`` step, so a
+marked run parks before such a step until a user resumes it. Children inherit the mark, and so do the runs that
+schedules start for times in the lost period. The key ``R`` stores that period.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:
 
 
 def reason(activity: str, path: str) -> str:
-    """Return why a marked run is parked before a step."""
+    """Return the park reason of a marked run that has reached an ``at_most_once`` step."""
     return f"{REASON}{activity} ({path})"
 
 
@@ -82,5 +82,5 @@ def is_parked(run: Run) -> bool:
 
 
 def is_confirmed_by_resume(run: Run) -> bool:
-    """Return whether a resume clears the mark: not if it is meant for a pause, a queue or a bug."""
+    """Return whether a resume clears the mark. It does not if it lifts a pause, a wait in a queue or a bug."""
     return run.restored and (is_parked(run) or run.status == runs.RUNNING)

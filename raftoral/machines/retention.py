@@ -1,7 +1,7 @@
-"""How long a group keeps what has ended, and how that is removed: by one entry for many.
+"""Purge finished runs in batches, once their retention has expired.
 
-Owns the *age* of the group, which all such times are counted on: for how long the group has been up.
-The rules it keeps: a clock that jumps removes nothing, and no entry removes more keys than it may.
+Retention is measured by the group's *age*, which is how long the group has been up. A jump of the clock therefore
+purges nothing early. No entry deletes more keys than its limit.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 AGEING_MAX: Final = 60_000
-"""How much older a group gets between two `Forget`, at most. Leaders propose one every ten seconds,
-so that a clock that is set forward by a week makes the group a minute older.
+"""The most that a group ages between two `Forget` commands, in milliseconds.
+
+Leaders propose one every ten seconds. Setting the clock forward by a week thus ages the group by only a minute.
 """
 
 
 def age(step: CommandContext) -> Millis:
-    """Return how old the group is now, in milliseconds."""
+    """Return the group's current age in milliseconds."""
     stored = step.txn.get(keyspace.AGE) or bytes(16)
     then, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
     return Millis(then + min(step.now - at, AGEING_MAX))
 
 
 def waits(reader: Reader) -> bool:
-    """Return whether anything is kept only until its time is over; else a `Forget` does nothing."""
+    """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
     kept = (keyspace.REMOVABLE, keyspace.FREE_IDS, keyspace.BEGAN, keyspace.MIGRATED)
     return reader.get(keyspace.LEFT_OVER) is not None or any(
         any(True for _ in reader.scan(prefix)) for prefix in kept
@@ -42,12 +43,12 @@ def waits(reader: Reader) -> bool:
 
 
 def lacks_settings(reader: Reader) -> bool:
-    """Return whether migrated runs wait for `retain`. No `Forget` may be proposed before."""
+    """Return whether any migrated run still needs `retain`. `Forget` must not be proposed until none does."""
     return any(True for _ in reader.scan(keyspace.MIGRATED))
 
 
 def retain(step: CommandContext, command: commands.Retain) -> Result:
-    """Give some migrated runs their retention, which a8fbda7 kept in the settings of its nodes."""
+    """Set the retention of a batch of migrated runs. In a8fbda7 it was a setting of the nodes."""
     txn = step.txn
     keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
     for key in keys:
@@ -64,10 +65,10 @@ def retain(step: CommandContext, command: commands.Retain) -> Result:
 
 
 def forget(step: CommandContext, command: commands.Forget) -> Result:
-    """Remove histories, runs and ids whose time is over.
+    """Delete expired histories, runs and id reservations.
 
-    Nothing that another group still needs is in an index here: a child whose end is not reported
-    yet, a run that may get a second start.
+    Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
+    yet, and a run whose start message may arrive again.
     """
     outbox.let_go(step)
     now = age(step)
@@ -87,7 +88,7 @@ def forget(step: CommandContext, command: commands.Forget) -> Result:
 
 
 def _remove(step: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
-    """Remove the history of a generation, with the last one the run; return the number of keys."""
+    """Delete one generation's history, and the whole run if it is the last; return the number of keys deleted."""
     run = runs.find(step.txn, run_id)
     assert run is not None, "an index names a run that is not there"
     if run.generation != generation:
@@ -100,7 +101,7 @@ def _remove(step: CommandContext, run_id: RunId, generation: int, limit: int) ->
 
 
 def _clear(txn: Transaction, prefix: bytes, limit: int) -> int:
-    """Delete at most ``limit`` keys under a prefix; if more may be there, the next entry goes on."""
+    """Delete at most ``limit`` keys under a prefix. If more may remain, the next `Forget` continues there."""
     keys = [key for key, _ in islice(txn.scan(prefix), limit)]
     for key in keys:
         txn.delete(key)
@@ -112,6 +113,6 @@ def _clear(txn: Transaction, prefix: bytes, limit: int) -> int:
 
 
 def check_cleared(reader: Reader, run_id: RunId) -> None:
-    """Refuse, for now, to begin a run while one of the same id is being removed."""
+    """Raise a temporary refusal while an earlier run with this id is still being deleted."""
     if reader.get(keyspace.LEFT_OVER) == keyspace.run_prefix(run_id):
         raise Refused("unavailable", f"an old run {run_id} is being removed just now; try again")

@@ -1,7 +1,7 @@
-"""The record of one run, how it is stored, and how what a group knows of its runs is read.
+"""The stored record of a run, its indexes, and functions that read runs and their histories.
 
-Owns `Run` and the indexes that follow from it: each change of a run goes through `put`. The names
-of the keys are in `layout`.
+Every change that affects an index goes through `put`, which keeps the indexes consistent. The keys are defined in
+`raftoral.machines.keyspace`.
 """
 
 from __future__ import annotations
@@ -38,16 +38,19 @@ RUNNING, PAUSED, PARKED = "running", "paused", "parked"
 COMPLETED, FAILED, CANCELLED, TERMINATED = "completed", "failed", "cancelled", "terminated"
 
 LIVE: Final = (RUNNING, PAUSED, PARKED)
-"""The owner of a paused run begins nothing. A parked run cannot go on: its code has a bug, or no member
-can own it."""
+"""The statuses of a run that has not ended.
+
+The owner of a paused run starts no new steps. A parked run cannot continue, because its code has a bug or no
+member can own it.
+"""
 
 ENDED: Final = (COMPLETED, FAILED, CANCELLED, TERMINATED)
 
 
 def check_run_id(run_id: str) -> RunId:
-    """Return ``run_id`` if a user may give it: 1 to 200 printable characters without ``/``.
+    """Return ``run_id`` if it is valid as a user-chosen id: 1 to 200 printable characters without ``/``.
 
-    ``.`` and ``..`` are not allowed: no path of the HTTP API could name them.
+    ``.`` and ``..`` are not allowed, because no path of the HTTP API could name them.
     """
     if (
         run_id in ("", ".", "..")
@@ -63,7 +66,7 @@ def check_run_id(run_id: str) -> RunId:
 
 
 def check_child_id(run_id: str) -> RunId:
-    """Return ``run_id`` if a child may have it: ``parent/generation/path``, not too long."""
+    """Return ``run_id`` if it is valid for a child: ``parent/generation/path``, printable and not too long."""
     if len(run_id) > CHILD_ID_LENGTH_MAX or not run_id.isprintable():
         raise UsageError(
             f"the id of a child has at most {CHILD_ID_LENGTH_MAX:,} printable characters; "
@@ -73,22 +76,24 @@ def check_child_id(run_id: str) -> RunId:
 
 
 def check_known_id(run_id: str) -> RunId:
-    """Return ``run_id`` if a run may have it, from a user or from a parent."""
+    """Return ``run_id`` if it is valid either as a user-chosen id or for a child."""
     return check_child_id(run_id) if "/" in run_id else check_run_id(run_id)
 
 
 class Run(NamedTuple):
-    """What a group knows of one run, apart from its events.
+    """A group's record of one run, without its events.
 
-    A tuple, because each settlement reads, changes and writes it on every member.
+    It is a tuple for speed: every settlement reads, changes and writes it on every member.
 
-    ``reason`` says why it is paused or parked; ``paused`` is the reason of a pause that still
-    holds, whichever node owns the run. ``parent`` is a packed `raftoral.machines.children.Parent`;
-    ``untold`` is the message that reports the end to it, until that is acknowledged. ``origin`` is
-    the group and number of the message that began the run, until no copy of it can come any more.
-    ``source`` says what a fork was made from, ``request`` which request of a user began the run.
-    ``ended_age`` is how old the group was when the run ended; from then on ``retention`` and
-    ``id_retention`` count (`raftoral.machines.retention`).
+    - ``reason``: why the run is paused or parked.
+    - ``paused``: the reason of the pause in force, whichever node owns the run; None if there is none.
+    - ``parent``: a packed `raftoral.machines.children.Parent`.
+    - ``untold``: the outbox message that reports the run's end to its parent, until it is acknowledged.
+    - ``origin``: the group and number of the message that started the run, while a duplicate may still arrive.
+    - ``source``: the run and position that it was forked from.
+    - ``request``: the id of the user's request that started it.
+    - ``ended_age``: the group's age when the run ended. ``retention`` and ``id_retention`` count from there
+      (`raftoral.machines.retention`).
     """
 
     id: RunId
@@ -116,34 +121,36 @@ class Run(NamedTuple):
     origin: tuple[int, ...] = ()
     source: str = ""
     chain: bytes = b""
-    """The digest of the history, event by event; see `raftoral.replay.history.chained`."""
+    """The running digest of the history; see `raftoral.replay.history.chained`."""
     request: str = ""
     full: bool = False
-    """Whether its code has met the failure that the history has reached its bound."""
+    """Whether the history has reached its limit, and `HistoryFull` has been appended."""
     fault: str = ""
-    """What is wrong with its code, as its owner says; empty if nothing is."""
+    """The bug in its code that the owner reported; empty if there is none."""
     retention: Millis = RETENTION_MS
     id_retention: Millis = ID_RETENTION_MS
     ended_age: Millis = NEVER
     behind: str | None = None
-    """What its code is still to set cells for: the update of that id, which is answered then, or (empty)
-    the beginning of a new generation."""
+    """Set while the code has yet to commit the checkpoints that follow an update or a new generation.
+
+    It is the update's id, whose response is withheld until then, or empty for a new generation.
+    """
     resumed_at: Millis = NEVER
-    """When people last let it go on although something was wrong with it."""
+    """When an operator last unparked it."""
     losses: tuple[Millis, ...] = ()
-    """When it lost an owner; `raftoral.machines.owners.losses` knows of all."""
+    """The times at which it lost an owner. `raftoral.machines.owners.losses` returns the complete list."""
     beside: int = 0
-    """How many events of this generation were kept beside the history."""
+    """How many events of this generation were stored outside the history."""
     keys: int = 0
-    """The generation that idempotency keys and the ids of children hold: a retry keeps it."""
+    """The generation used in idempotency keys and in the ids of children. A retry does not change it."""
     queue: tuple[Any, ...] = ()
-    """Its place in a queue: session, queue, key and priority; see `raftoral.machines.queued_runs`."""
+    """Its entry in a queue: session, queue, key and priority; see `raftoral.machines.queued_runs`."""
     newest: bool = False
-    """Whether its owner has to choose its version: it began anew, and its code asked for the newest."""
+    """Whether its owner has yet to choose its version, because it continued as new on the newest one."""
     encrypted: bool = False
-    """Whether its values are sealed by a codec. Its input decides that, once."""
+    """Whether its values are encrypted. This is decided once, by its input."""
     planned: tuple[Millis, ...] = ()
-    """Those of its ``losses`` that were no crashes; `raftoral.machines.owners.planned_losses` knows of all."""
+    """The ``losses`` that were not crashes. `raftoral.machines.owners.planned_losses` returns the complete list."""
     user_paused: bool = False
     """Whether ``paused`` is a user's pause of a run that has a queue; see `raftoral.machines.queued_runs`."""
     needs_permit: bool = False
@@ -158,16 +165,16 @@ class Run(NamedTuple):
 
     @property
     def retried(self) -> bool:
-        """Return whether this generation comes from a retry, so that `raftoral.machines.retry.reuse` may know its steps."""
+        """Return whether this generation comes from a retry, so that `retry.reuse` may have records of its steps."""
         return self.keys != self.generation
 
     @property
     def held(self) -> bool:
-        """Return whether it must not be forgotten yet: another group still counts on it."""
+        """Return whether the run must not be purged yet, because another group still depends on it."""
         return bool(self.untold or self.origin)
 
     def encode(self) -> bytes:
-        """Return the stored record: all fields but the id, as `trimmed` leaves them."""
+        """Return the stored record: all fields but the id, without trailing defaults."""
         if self[_USUAL:] == _USUAL_REST and self.chain:
             return pack_record(self[1 : _USUAL if self.request else _USUAL - 1])
         return pack_record(trimmed(self)[1:])
@@ -178,7 +185,7 @@ _DEFAULTS: Final = tuple(Run._field_defaults.values())
 _NEEDED: Final = len(Run._fields) - len(_DEFAULTS)
 _LENGTH, _SIZE, _CHAIN = map(Run._fields.index, ("length", "size", "chain"))
 _USUAL: Final = _CHAIN + 2
-"""The record of most live runs ends with its ``chain``, or with the ``request`` behind that."""
+"""The record of most live runs ends at ``chain``, or at the ``request`` after it."""
 _USUAL_REST: Final = _DEFAULTS[_USUAL - _NEEDED :]
 
 
@@ -194,7 +201,7 @@ def _decode(run_id: RunId, data: bytes) -> Run:
 
 # ------------------------------------------------------------------ writing
 def _indexes(run: Run) -> list[bytes]:
-    """Return the index entries that a run in this state has."""
+    """Return the index keys of a run in this state."""
     tail = run.id.encode()
     facets = (
         keyspace.EVERYTHING,
@@ -216,7 +223,7 @@ def _removable_key(run: Run, ended_age: Millis) -> bytes:
 
 
 def keep_generation(txn: Transaction, run: Run, ended_age: Millis) -> None:
-    """Keep the history of a generation that is over for its time, beside those that come."""
+    """Schedule the history of a finished generation for deletion after its retention."""
     txn.put(_removable_key(run, ended_age), b"")
 
 
@@ -224,7 +231,7 @@ _counted: Final = attrgetter("status", "name", "version", "started_at", "reason"
 
 
 def put(txn: Transaction, new: Run, old: Run | None) -> None:
-    """Store ``new`` in place of ``old`` and keep the indexes and counts in step."""
+    """Store ``new`` in place of ``old``, and update the indexes and counters."""
     txn.put(keyspace.record_key(new.id), new.encode())
     if old is None or _counted(old) != _counted(new):
         if old is not None:
@@ -248,9 +255,9 @@ def put(txn: Transaction, new: Run, old: Run | None) -> None:
 
 
 def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> Run:
-    """Store more events, settled ``at``; return the run with its new length, size and digest."""
+    """Store events with the timestamp ``at``; return the run with its new length, size and digest."""
     if run.losses:
-        at = Millis(max(at, run.losses[-1] + 1))  # Later than the loss, also within a millisecond.
+        at = Millis(max(at, run.losses[-1] + 1))  # After the loss, even within one millisecond.
     stamp = at.to_bytes(STAMP_BYTES, "big")
     size = run.size
     chain = chained(run.chain if run.length else b"", events)
@@ -259,14 +266,14 @@ def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> R
         txn.put(keyspace.event_key(run.id, run.generation, length), stamp + data)
         size += len(data)
         length += 1
-    fields: list[Any] = [*run]  # `_replace` looks up each of forty names.
+    fields: list[Any] = [*run]  # Faster than `_replace`, which looks up all forty names.
     fields[_LENGTH], fields[_SIZE], fields[_CHAIN] = length, size, chain
     return tuple.__new__(Run, fields)
 
 
 _RECENT_MAX: Final = 512
 _recent: Final[dict[bytes, tuple[bytes, Run]]] = {}
-"""Records that were just read or extended, by key, each with its bytes. `find` compares those, so this is no state."""
+"""Recently decoded or extended records with their bytes, by key. `find` compares the bytes, so it is never stale."""
 
 
 def _remember(key: bytes, data: bytes, run: Run) -> None:
@@ -276,7 +283,7 @@ def _remember(key: bytes, data: bytes, run: Run) -> None:
 
 
 def extend(txn: Transaction, found: Run, events: Sequence[bytes], at: Millis) -> Run:
-    """Do `append` and `put` for a run as `find` returned it. No index changes."""
+    """A faster `append` plus `put`, for an unmodified run from `find`. It updates no index."""
     run = append(txn, found, events, at)
     key, data = keyspace.record_key(run.id), run.encode()
     txn.put(key, data)
@@ -285,7 +292,7 @@ def extend(txn: Transaction, found: Run, events: Sequence[bytes], at: Millis) ->
 
 
 def remove(txn: Transaction, run: Run) -> None:
-    """Remove a run's record and indexes; its sections, and `search.clear` before, are for the caller."""
+    """Delete a run's record and indexes. The caller calls `search.clear` first, and deletes the run's other keys."""
     txn.delete(keyspace.record_key(run.id))
     keyspace.add(txn, run.status, -1)
     counters.add(txn, run, -1)
@@ -311,12 +318,12 @@ def find(reader: Reader, run_id: RunId) -> Run | None:
 def history(
     reader: Reader, run_id: RunId, start: int = 0, *, generation: int | None = None
 ) -> list[bytes]:
-    """Return the events of a run from position ``start`` on; None is its newest generation."""
+    """Return a run's encoded events from position ``start`` on, by default those of its newest generation."""
     return [data[STAMP_BYTES:] for data in _stored(reader, run_id, start, generation)]
 
 
 def live_history(reader: Reader, run_id: RunId) -> list[bytes]:
-    """Return the events of a live run. That of a new one is read by its key, which is cheaper than a scan."""
+    """Return a live run's events. A new run's only event is read by key, which is cheaper than a scan."""
     now = find(reader, run_id)
     if now is not None and now.live and now.length == 1:
         return [event(reader, now, 0)]
@@ -324,7 +331,7 @@ def live_history(reader: Reader, run_id: RunId) -> list[bytes]:
 
 
 def beside(reader: Reader, run: Run) -> list[bytes]:
-    """Return the events that stand beside the history of a run: the newest of its open steps."""
+    """Return the events stored outside a run's history: the latest failure and heartbeat of its open steps."""
     if not run.beside:
         return []
     stored = reader.scan(keyspace.attempts_key(run.id, ""))
@@ -354,13 +361,13 @@ def _stored(reader: Reader, run_id: RunId, start: int, generation: int | None) -
         generation = run.generation
     prefix = keyspace.history_prefix(run_id, generation)
     if reader.get(keyspace.LEFT_OVER) == prefix:
-        return  # What is left of it is no history.
+        return  # It is partly deleted.
     for _, data in reader.scan(prefix, prefix + keyspace.u64(start)):
         yield data
 
 
 def oldest_generation(reader: Reader, run: Run) -> int:
-    """Return the first generation of a run whose history is there; so are those behind it."""
+    """Return the first generation of a run whose history is still stored. All later ones are stored too."""
     prefix = keyspace.run_prefix(run.id) + b"h/"
     for key, _ in reader.scan(prefix):
         return keyspace.number_of(key[len(prefix) : len(prefix) + 8])
@@ -368,7 +375,7 @@ def oldest_generation(reader: Reader, run: Run) -> int:
 
 
 def settled_at(reader: Reader, run: Run, position: Position) -> Millis:
-    """Return when one event of a run was settled; when the run started if there is no such event."""
+    """Return when one event of a run was settled, or the run's start time if there is no such event."""
     data = reader.get(keyspace.event_key(run.id, run.generation, position))
     return run.started_at if data is None else Millis(int.from_bytes(data[:STAMP_BYTES], "big"))
 
@@ -387,14 +394,14 @@ def last_event(reader: Reader, run: Run) -> bytes:
 
 
 def mailbox_prefix(run_id: RunId, name: str, kind: bytes = b"m") -> bytes:
-    """Return the prefix of a mailbox: kind ``m`` of signals, ``u`` of updates."""
+    """Return the prefix of a mailbox. ``kind`` is ``m`` for signals and ``u`` for updates."""
     return keyspace.run_prefix(run_id) + kind + b"/" + name.encode() + b"/"
 
 
 def oldest_mail(
     reader: Reader, run_id: RunId, name: str, kind: bytes = b"m"
 ) -> tuple[str, Value] | None:
-    """Return id and payload of the oldest signal of that name, or None."""
+    """Return the id and payload of the oldest pending signal with that name, or None."""
     for _, data in reader.scan(mailbox_prefix(run_id, name, kind)):
         mail_id, payload = unpack_record(data)
         return mail_id, unpack(payload)
@@ -402,12 +409,12 @@ def oldest_mail(
 
 
 def oldest_update(reader: Reader, run_id: RunId, name: str) -> tuple[str, Value] | None:
-    """Return id and payload of the oldest update of that name, or None."""
+    """Return the id and payload of the oldest pending update with that name, or None."""
     return oldest_mail(reader, run_id, name, b"u")
 
 
 def last_ids(reader: Reader, beginning: str) -> Iterator[RunId]:
-    """Yield the ids with that beginning, in falling order and without those of children."""
+    """Yield the run ids that start with ``beginning``, in descending order, skipping children."""
     prefix, start = keyspace.run_prefix(beginning)[:-1], b""
     while found := next(reader.scan(prefix, start, reverse=True), None):
         run_id, is_child, _ = found[0].split(b"/")[1].partition(b"\x01")
@@ -442,19 +449,19 @@ def parked_ids(reader: Reader) -> Iterator[RunId]:
 
 
 def removable(reader: Reader) -> Iterator[tuple[Millis, int, RunId]]:
-    """Yield at which age of the group each history is removed that may be: generation and run."""
+    """Yield ``(due, generation, run id)`` for each history that will expire. ``due`` is a group age."""
     for key, _ in reader.scan(keyspace.REMOVABLE):
         due, generation = keyspace.number_of(key[2:10]), keyspace.number_of(key[10:18])
         yield Millis(due), generation, RunId(key[18:].decode())
 
 
 def clock(reader: Reader) -> Millis:
-    """Return the stamp of the newest entry applied; 0 before the first."""
+    """Return the timestamp of the last applied entry; 0 before the first."""
     return Millis(keyspace.number_of(reader.get(keyspace.CLOCK)))
 
 
 def members(reader: Reader) -> dict[NodeId, tuple[str, bool]]:
-    """Return every member that ever published itself: its incarnation, and whether it is up."""
+    """Return ``(incarnation, is up)`` for every member that has ever sent `Publish`."""
     data = reader.get(MEMBERS)
     if data is None:
         return {}
@@ -462,5 +469,5 @@ def members(reader: Reader) -> dict[NodeId, tuple[str, bool]]:
 
 
 def members_up(reader: Reader) -> list[NodeId]:
-    """Return the members that are up, in order."""
+    """Return the members that are up, ordered by id."""
     return sorted(node for node, (_, up) in members(reader).items() if up)

@@ -1,7 +1,8 @@
-"""The live runs of a schedule that did not start on time: triggered, backfilled, retried, or from before a change.
+"""Track a schedule's additional live runs: triggered, backfilled, retried, or started before a change.
 
-Owns their records in the schedule's group, so that its overlap rule counts them. The group asks each run to report
-its end; a run that has ended or does not exist reports at once, so no record outlives its run.
+Their records are stored in the schedule's group, so that its overlap rule counts them. The group requests that
+each run report its end. A run that has ended or does not exist is reported immediately, so no record outlives its
+run.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ if TYPE_CHECKING:
 
 # ------------------------------------------------------------------ in the schedule's group
 def add(step: CommandContext, schedule: str, run_id: RunId, begun: int = 0) -> None:
-    """Count a run as live until it reports its end; ``begun`` is the message that starts it, if any."""
+    """Count a run as live until it reports its end. ``begun`` is the outbox message that starts it, if any."""
     step.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
     ask(step, schedule, run_id)
 
 
 def ask(step: CommandContext, schedule: str, run_id: RunId) -> None:
-    """Ask a run to report its end to a schedule."""
+    """Post a request that a run report its end to a schedule."""
     outbox.post(step, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
 
 
@@ -45,13 +46,13 @@ def remove(step: CommandContext, schedule: str, run_id: str) -> bool:
 
 
 def first(reader: Reader, schedule: str) -> str:
-    """Return the oldest of the runs; empty if there is none."""
+    """Return the id of the oldest tracked run; empty if there is none."""
     prefix = keyspace.scheduled_key(schedule, "")
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
 
 
 def close_all(step: CommandContext, schedule: str, how: str) -> None:
-    """Cancel or terminate the runs, each once."""
+    """Cancel or terminate the tracked runs, each only once."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, data in [*step.txn.scan(prefix)]:
         begun, is_closed = unpack_record(data)
@@ -61,7 +62,7 @@ def close_all(step: CommandContext, schedule: str, how: str) -> None:
 
 
 def ask_again(step: CommandContext, schedule: str) -> None:
-    """Ask all the runs once more, since a restored group may have lost the request."""
+    """Repeat the request to every tracked run, since a restored group may have lost it."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, _ in [*step.txn.scan(prefix)]:
         ask(step, schedule, RunId(key[len(prefix) :].decode()))
@@ -69,13 +70,13 @@ def ask_again(step: CommandContext, schedule: str) -> None:
 
 # ------------------------------------------------------------------ in the run's group
 def live_ids(reader: Reader, prefix: str) -> Iterator[str]:
-    """Yield the ids of the live runs that start with a prefix."""
+    """Yield the ids of live runs that start with ``prefix``."""
     for key, _ in reader.scan(keyspace.LIVE + prefix.encode()):
         yield key[len(keyspace.LIVE) :].decode()
 
 
 def report_end(step: CommandContext, command: commands.ReportEnd) -> Result:
-    """Have a run report its end to its schedule, at once if it is not live."""
+    """Arrange for a run to report its end to its schedule; report immediately if the run is not live."""
     run = runs.find(step.txn, runs.check_run_id(command.run_id))
     schedule = runs.check_run_id(command.schedule)
     if run is None or not run.live:

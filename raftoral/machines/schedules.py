@@ -1,9 +1,11 @@
-"""Runs that begin by the calendar: schedules, when each fires next, what if its last run goes on.
+"""Schedules: start runs at calendar times, and apply the overlap rule if the previous run is still live.
 
-The group never reads a calendar, since the rules of time zones differ between nodes and change: its
-leader works out the next time and records it. The rules kept here: a schedule fires once for each
-recorded time, when that is due; a run that must not meet the one before begins when that has ended;
-times that were missed do not overlap each other, so each of them gets its run.
+The group never evaluates a calendar, because time zone rules change and can differ between nodes. Its leader
+computes the next time and records it. Invariants:
+
+- A schedule fires once for each recorded time, when that time is due.
+- A run that must not overlap the previous one starts only after that one has ended.
+- Missed times do not count as overlapping each other, so each of them gets its run.
 """
 
 from __future__ import annotations
@@ -37,10 +39,10 @@ ID_LENGTH_MAX: Final = 170
 TEXT_LENGTH_MAX: Final = 200
 BACKFILL_MAX: Final = 1_000
 MISSED_MAX: Final = 1_000
-"""How many times are made up for after a standstill, the newest; and how many others are counted."""
+"""How many of the newest missed times are caught up on after an outage, and how many others one `Fired` counts."""
 
 LATE_MS: Final = 10_000
-"""A time that fires later than this was missed: the group had no leader when it came."""
+"""A time that fires more than this late counts as missed: the group had no leader when it was due."""
 
 SKIP, BUFFER_ONE, ALLOW = "skip", "buffer_one", "allow"
 CANCEL_OTHER, TERMINATE_OTHER = "cancel_other", "terminate_other"
@@ -49,24 +51,24 @@ OVERLAPS: Final = (SKIP, BUFFER_ONE, ALLOW, CANCEL_OTHER, TERMINATE_OTHER)
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """What a schedule starts, and when.
+    """The definition of a schedule: what it starts, and when.
 
-    ``version`` 0 is the newest at that time; ``input`` is packed, a list by position or a map by
-    name. ``when`` and ``zone`` are for the leader: only it reads them. No time before ``start_at``
-    or after ``end_at`` (0: no end) fires, none that is more than ``catch_up`` milliseconds past
-    (0: however late), none before the newest 1,000 that were missed.
+    ``version`` 0 means the newest at firing time. ``input`` is a packed list (positional) or map (by name). Only
+    the leader interprets ``when`` and ``zone``. A time does not fire if it is before ``start_at``, after
+    ``end_at`` (0: no end), more than ``catch_up`` milliseconds ago (0: no limit), or older than the newest 1,000
+    missed times.
 
-    ``overlap`` says what happens if the last run still goes on when a time comes, and which runs there
-    are for times that were missed, because the group had no leader:
+    ``overlap`` decides what happens if the previous run is still live when a time is due, and how times are
+    handled that were missed because the group had no leader:
 
-    - `SKIP`: the new run is left out. Missed times run one after the other, the oldest first.
-    - `BUFFER_ONE`: the new run begins behind the last one; one waits, later ones are left out. Missed
-      times run one after the other, the oldest first.
-    - `ALLOW`: the new run begins beside the last one. Missed times run all at once.
-    - `CANCEL_OTHER`, `TERMINATE_OTHER`: the last run is stopped, and the newest time begins then. Of
-      missed times only the newest runs.
+    - `SKIP`: the new run is skipped. Missed times run one after another, oldest first.
+    - `BUFFER_ONE`: the new run starts after the previous one. One run can wait; later ones are skipped. Missed
+      times run one after another, oldest first.
+    - `ALLOW`: the runs overlap. Missed times all run concurrently.
+    - `CANCEL_OTHER`, `TERMINATE_OTHER`: the previous run is stopped, and then the run for the newest time starts.
+      Of the missed times, only the newest runs.
 
-    A time that comes while missed ones still run waits behind them, also with `SKIP`; one can wait.
+    A time that becomes due while missed times are still running waits for them, even with `SKIP`. Only one can wait.
     """
 
     name: str
@@ -80,18 +82,19 @@ class Spec:
     catch_up: int = 0
 
     def encode(self) -> bytes:
-        """Return the bytes that a command carries."""
+        """Return the encoding that `PutSchedule.spec` carries."""
         return pack_record(astuple(self))
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A schedule as its group keeps it.
+    """The stored state of a schedule.
 
-    ``revision`` is the index of what changed it last. ``current`` is the run that the next one has
-    to wait for, begun by message ``begun``; ``waiting`` is the time of the run that does. ``fired``
-    counts the runs that it began, ``left_out`` the times that have none. ``missed`` are the missed times that run one after the other, the
-    oldest first; the run of the first one may be the current one.
+    - ``revision``: the index of the entry that last changed it.
+    - ``current``: the run that the next one has to wait for. Outbox message ``begun`` started it.
+    - ``waiting``: the time of the run that is waiting.
+    - ``fired``, ``left_out``: the number of runs started, and of times skipped.
+    - ``missed``: the missed times that run one after another, oldest first. The first may belong to ``current``.
     """
 
     id: str
@@ -109,17 +112,17 @@ class Schedule:
 
     @property
     def plan(self) -> Spec:
-        """Return what it starts, and when."""
+        """Return the decoded ``spec``."""
         return Spec(*unpack_record(self.spec))
 
     @property
     def due(self) -> Millis | None:
-        """Return when it fires next, None for never."""
+        """Return when the schedule fires next; None if it is paused or finished."""
         return self.next_at if self.next_at and self.paused is None else None
 
     @property
     def behind(self) -> list[Millis]:
-        """Return the missed times whose runs have not begun yet, the oldest first."""
+        """Return the missed times whose runs have not started yet, oldest first."""
         begun = bool(self.missed) and run_id_of(self.id, self.missed[0]) == self.current
         return self.missed[begun:]
 
@@ -134,9 +137,9 @@ def run_id_of(schedule: str, at: Millis) -> RunId:
     return RunId(f"{schedule}@{text}{part}Z")
 
 
-# ------------------------------------------------------------------ what operators do
+# ------------------------------------------------------------------ commands from operators
 def put(step: CommandContext, command: commands.PutSchedule) -> Result:
-    """Store a schedule, or another one in its place."""
+    """Create a schedule, or replace an existing one."""
     _check_id(command.schedule)
     check_slot(step.txn, command.schedule)
     spec = _check_spec(command.spec)
@@ -164,7 +167,7 @@ def put(step: CommandContext, command: commands.PutSchedule) -> Result:
 
 
 def pause(step: CommandContext, command: commands.PauseSchedule) -> Result:
-    """Stop a schedule from firing; runs that wait for another are left out."""
+    """Stop a schedule from firing, and skip the runs that are waiting to start."""
     known = _found(step.txn, command.schedule)
 
     def change() -> Result:
@@ -178,7 +181,7 @@ def pause(step: CommandContext, command: commands.PauseSchedule) -> Result:
 
 
 def resume(step: CommandContext, command: commands.ResumeSchedule) -> Result:
-    """Let a paused schedule fire again."""
+    """Resume a paused schedule."""
     known = _found(step.txn, command.schedule)
 
     def change() -> Result:
@@ -191,7 +194,7 @@ def resume(step: CommandContext, command: commands.ResumeSchedule) -> Result:
 
 
 def drop(step: CommandContext, command: commands.DropSchedule) -> Result:
-    """Remove a schedule; its runs go on."""
+    """Delete a schedule. Its runs continue."""
     known = find(step.txn, command.schedule)
     if known is None:
         return ["ok", "absent"]
@@ -208,7 +211,7 @@ def drop(step: CommandContext, command: commands.DropSchedule) -> Result:
 
 
 def backfill(step: CommandContext, command: commands.Backfill) -> Result:
-    """Start the runs of moments that did not fire, without regard to what goes on."""
+    """Start a run for each of the given times, ignoring the overlap rule."""
     known = _found(step.txn, command.schedule)
     if command.revision != known.revision:
         raise _changed(known)
@@ -236,18 +239,18 @@ def _check_count(started: Sized) -> None:
 
 
 def _track(step: CommandContext, schedule: Schedule, run_id: str, begun: int = 0) -> None:
-    """Have the overlap rule count a run until it ends."""
+    """Make the overlap rule count a run until it ends."""
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
         raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
     if run_id != schedule.current:
         scheduled_runs.add(step, schedule.id, RunId(run_id), begun)
     elif not begun:
-        scheduled_runs.ask(step, schedule.id, RunId(run_id))  # Another run may have its id by now.
+        scheduled_runs.ask(step, schedule.id, RunId(run_id))  # Another run may have reused its id.
 
 
-# ------------------------------------------------------------------ what the leader and runs report
+# ------------------------------------------------------------------ commands from the leader and from runs
 def fired(step: CommandContext, command: commands.Fired) -> Result:
-    """Let a schedule that is due start a run, or leave it out; note when it is due next."""
+    """Fire a due schedule: start, buffer or skip its run, and store its next time."""
     known = _found(step.txn, command.schedule)
     if (command.revision, command.at) != (known.revision, known.due):
         raise Refused("stale", f"schedule {known.id} is due at another time")
@@ -271,7 +274,7 @@ def fired(step: CommandContext, command: commands.Fired) -> Result:
 
 
 def run_live(step: CommandContext, command: commands.ScheduledLive) -> Result:
-    """Count a run again that was retried."""
+    """Count a retried run as live again."""
     known = find(step.txn, command.schedule)
     if known is None or known.plan.overlap == ALLOW:
         return ["ok", "dropped"]
@@ -280,7 +283,7 @@ def run_live(step: CommandContext, command: commands.ScheduledLive) -> Result:
 
 
 def run_ended(step: CommandContext, command: commands.ScheduledEnded) -> Result:
-    """Note that a run that others wait for has ended; behind the last of them, start the one that waits."""
+    """Record the end of one of a schedule's runs. If it was the last live one, start the next waiting run."""
     known = find(step.txn, command.schedule)
     if known is None:
         return ["ok", "dropped"]
@@ -311,11 +314,11 @@ def _is_busy(step: CommandContext, schedule: Schedule) -> bool:
 
 
 def not_begun(step: CommandContext, command: commands.NotBegun) -> Result:
-    """Count no run for a message that began none."""
+    """Decrement a schedule's ``fired`` count for a message that started no run."""
     message = outbox.find(step.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
     known = None if parent is None or parent.path else find(step.txn, parent.id)
-    if known is None or not known.fired:  # a child of a run, or of a schedule that was dropped
+    if known is None or not known.fired:  # Its parent is a run, or a deleted schedule.
         return ["ok", "dropped"]
     _store(step, replace(known, fired=known.fired - 1), known)
     return ["ok", "told"]
@@ -326,7 +329,7 @@ def _begin_or_wait(step: CommandContext, schedule: Schedule, at: Millis) -> Sche
     if overlap in (SKIP, BUFFER_ONE) and step.now - at > LATE_MS:
         return _make_up(step, schedule, at)
     if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= step.now:
-        return _left_out(schedule)  # The next time has come as well, and would stop this run.
+        return _left_out(schedule)  # The next time is due too, and would stop this run.
     if overlap == ALLOW or not _is_busy(step, schedule):
         return _begin(step, schedule, at, awaited=overlap != ALLOW)
     if overlap in (SKIP, BUFFER_ONE):
@@ -342,9 +345,9 @@ def _begin_or_wait(step: CommandContext, schedule: Schedule, at: Millis) -> Sche
 
 
 def _make_up(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
-    """Begin the run of a missed time, or let it wait for its turn."""
+    """Start the run for a missed time, or append the time to the backlog if another run is live."""
     missed = [*schedule.missed, at]
-    if len(missed) > MISSED_MAX:  # after several standstills
+    if len(missed) > MISSED_MAX:  # After several outages.
         schedule = _left_out(schedule)
         del missed[1]
     schedule = replace(schedule, missed=missed)
@@ -354,7 +357,7 @@ def _make_up(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
 def _post_start(
     step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
 ) -> tuple[RunId, int]:
-    """Post the start of the run of a time; return its id and the number of the message."""
+    """Post the start of the run for time ``at``; return the run's id and the message's number."""
     spec = schedule.plan
     run_id = run_id_of(schedule.id, at)
     parent = Parent(schedule.id, 0, "", awaited, step.index)
@@ -370,7 +373,7 @@ def _begin(step: CommandContext, schedule: Schedule, at: Millis, *, awaited: boo
 
 
 def ask_again(step: CommandContext, schedule: Schedule) -> None:
-    """Post the start of the run that a schedule waits for once more, if it was dealt with."""
+    """Post the start of a schedule's current run again, unless that message is still in the outbox."""
     scheduled_runs.ask_again(step, schedule.id)
     if schedule.current and outbox.find(step.txn, schedule.begun) is None:
         spec = schedule.plan
@@ -395,7 +398,7 @@ def _check_id(schedule: str) -> None:
 
 
 def _sealed_alike(old: Spec, new: Spec) -> bool:
-    """Return whether two differ only in how the same input was sealed."""
+    """Return whether two specs differ only in the encryption of the same input."""
     same = bare(old.input) == bare(new.input) and replace(old, input=new.input) == new
     return same and old.input != new.input
 
@@ -420,7 +423,7 @@ def _check_spec(data: bytes) -> Spec:
 
 
 def _bounded(spec: Spec, at: Millis) -> Millis:
-    """Return when a schedule fires next: never again once its end is passed."""
+    """Validate a schedule's next time; return it, or `NEVER` if it is past the schedule's end."""
     if at > DUE_MAX or 0 < at < spec.start_at:
         raise UsageError("the next time of a schedule is from its start on")
     return NEVER if spec.end_at and at > spec.end_at else at
@@ -462,13 +465,13 @@ def find(reader: Reader, schedule: str) -> Schedule | None:
 
 
 def by_id(reader: Reader, after: str = "") -> Iterator[Schedule]:
-    """Yield the schedules of the group behind ``after``, by id."""
+    """Yield the group's schedules whose ids sort after ``after``, in order."""
     start = keyspace.schedule_key(after) + b"\0" if after else b""
     for key, data in reader.scan(keyspace.SCHEDULES, start):
         yield _decode(key[len(keyspace.SCHEDULES) :].decode(), data)
 
 
 def by_due(reader: Reader) -> Iterator[tuple[Millis, str]]:
-    """Yield when each schedule fires next and its id, the earliest first."""
+    """Yield ``(next time, id)`` for each schedule that will fire, earliest first."""
     for key, _ in reader.scan(keyspace.DUE):
         yield Millis(keyspace.number_of(key[2:10])), key[10:].decode()

@@ -1,7 +1,7 @@
-"""The cells of a run that lists may ask for: their last values, and the lists of equal ones.
+"""The index of searchable checkpoints: each run's latest values, and the runs that have each value.
 
-A value counts by the bytes of its plain data: True is not 1. One that is too large is not searched; the group warns
-of it (`Warned`).
+Values are compared by the bytes of their plain data, so True does not match 1. A value that is too large is not
+indexed, and the group emits `Warned`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ VALUE_BYTES_MAX: Final = 1_024
 
 
 def check_names(names: list[str]) -> None:
-    """Refuse names that cannot be searched for, or too many of them."""
+    """Raise if a checkpoint name is invalid, or if there are too many names."""
     if len(names) > CELLS_MAX:
         raise LimitExceeded(
             f"a run has at most {CELLS_MAX} cells that are searched, not {len(names)}"
@@ -37,7 +37,7 @@ def check_names(names: list[str]) -> None:
 
 
 def put(step: CommandContext, run: Run, path: str, value: Value) -> None:
-    """Note the new value of a cell that is searched."""
+    """Index the new value of a searchable checkpoint."""
     data = untagged(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
     _drop(step.txn, run, path)
     if len(data) > VALUE_BYTES_MAX:
@@ -52,7 +52,7 @@ def put(step: CommandContext, run: Run, path: str, value: Value) -> None:
 
 
 def clear(txn: Transaction, run: Run) -> None:
-    """Drop all cells of a run."""
+    """Remove all of a run's checkpoints from the index."""
     for path in cells(txn, run):
         _drop(txn, run, path)
 
@@ -66,7 +66,7 @@ def _drop(txn: Transaction, run: Run, path: str) -> None:
 
 
 def facet(path: str, data: bytes) -> bytes:
-    """Return the facet of runs whose cell ``path`` has these canonical bytes."""
+    """Return the facet of the runs whose checkpoint ``path`` has these canonical bytes."""
     return keyspace.facet("cell", path, bare(data))
 
 
@@ -75,7 +75,7 @@ def _list_key(run: Run, path: str, data: bytes) -> bytes:
 
 
 def cells(reader: Reader, run: Run) -> dict[str, bytes]:
-    """Return the packed values of a run's cells that are searched, by path."""
+    """Return the packed values of a run's searchable checkpoints, by path."""
     if not run.search:
         return {}
     prefix = keyspace.cell_key(run.id, "")

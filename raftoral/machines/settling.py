@@ -1,7 +1,7 @@
-"""How an owner extends a history: each event checked against the state as the ones before leave it.
+"""Apply a settlement: validate an owner's events and append them to the run's history.
 
-The rules it keeps: a history only grows by a settlement of the current epoch at the current end;
-each event is checked against what the ones before it leave.
+A settlement is accepted only from the current epoch and at the current end of the history. Each event is
+validated against the state that the preceding events produced.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def settle(step: CommandContext, command: commands.Settle) -> Result:
-    """Extend a run's history, or say where it stands."""
+    """Append a settlement's events. The refusal of a stale settlement includes the run's epoch and length."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or not run.owner:
         return ["refused", "stale", "the run does not go on", 0, 0]
@@ -39,7 +39,7 @@ def settle(step: CommandContext, command: commands.Settle) -> Result:
         and not (run.beside or command.caught_up)
         and is_short(run.length + 1, run.size + len(command.events[0]))
     ):
-        # The most common settlement changes nothing but the history.
+        # Fast path: the most common settlement changes nothing but the history.
         grown = runs.extend(step.txn, run, command.events, step.now)
         step.events.append(Settled(grown, run.length, command.events))
         return ["ok", grown.length]
@@ -63,7 +63,7 @@ def settle(step: CommandContext, command: commands.Settle) -> Result:
 
 
 def _decoded(command: commands.Settle) -> list[history.Event]:
-    """Return the events of a settlement, each of the right form, and what ends it at its end."""
+    """Decode and validate a settlement's events. Only the last one may end the run or its generation."""
     events = command.events
     fits = bool(events) or command.caught_up
     for data in events:
@@ -84,7 +84,7 @@ def _decoded(command: commands.Settle) -> list[history.Event]:
 _LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
 
 
-# ------------------------------------------------------------------ one event
+# ------------------------------------------------------------------ handlers of single events
 def _timer_fired(step: CommandContext, run: Run, event: history.TimerFired) -> Run:
     event_state.check_fired(step, run, event.path)
     event_state.timer_over(step.txn, run, event.path)
@@ -151,4 +151,4 @@ _TAKE: Final[dict[type[history.Event], Callable[[CommandContext, Run, Any], Run]
     history.Paused: _never,
     history.Resumed: _never,
 }
-"""What is to be done for an event, and checked before; nothing for the other kinds."""
+"""The handler that validates and applies each class of event. Other classes are only appended."""

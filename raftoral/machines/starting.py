@@ -1,7 +1,7 @@
-"""How a run begins, and what happens if its id is taken.
+"""Start a run, and resolve conflicts with an existing run that has the same id.
 
-The rule it keeps: one id is one run, also for a while after its history was removed. Starting it
-again joins it, or is refused.
+An id names one run, even for a while after that run's history is purged. Depending on its policy, a second start
+joins the run, replaces it if it has ended, or is refused.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ LIVE_RUNS_MAX: Final = 200_000
 
 
 def start(step: CommandContext, command: commands.StartRun) -> Result:
-    """Begin a run, or join it."""
+    """Start a run, or join the existing run with that id."""
     parent = parent_of(command.parent)
     _check_id(command.run_id, parent)
     check_slot(step.txn, command.run_id)
@@ -90,14 +90,14 @@ def start(step: CommandContext, command: commands.StartRun) -> Result:
 
 
 def checked_rules(number: int) -> int:
-    """Return the number of the rules that a command names; `UsageError` if there are none."""
+    """Return ``number``, or raise `UsageError` if it names no known `Rules`."""
     if not is_known(number):
         raise UsageError(f"there are no rules with the number {number}")
     return number
 
 
 def in_queue(step: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
-    """Return a run that begins as it is while it waits in a queue; ask there for its permit."""
+    """Request a permit from a queue; return the run, paused until the permit is granted."""
     check_key(queue)
     if not 1 <= priority <= PRIORITY_LAST:
         raise UsageError(f"a priority is from 1 to {PRIORITY_LAST}, not {priority}")
@@ -108,7 +108,7 @@ def in_queue(step: CommandContext, run: Run, queue: str, key: str, priority: int
 
 
 def _replace(step: CommandContext, old: Run) -> None:
-    """Remove a run that another one of its id takes the place of, but for its history."""
+    """Delete a run that a new run with the same id replaces, keeping only its history."""
     search.clear(step.txn, old)
     runs.remove(step.txn, old)
     keyspace.clear_beside_history(step.txn, old.id)
@@ -127,14 +127,14 @@ def _check_id(run_id: str, parent: Parent | None) -> None:
 
 
 def check_room(reader: Reader) -> None:
-    """Refuse, for now, to have more live runs than the group can carry."""
+    """Raise a temporary refusal if the group has its maximum number of live runs."""
     live = sum(keyspace.number_of(reader.get(keyspace.count_key(each))) for each in runs.LIVE)
     if live >= LIVE_RUNS_MAX:
         raise Refused("unavailable", f"the group has {live:,} live runs, its bound; try later")
 
 
 def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
-    """Return the refusal of a start under the id of a removed run; ``same``: it is to do the same."""
+    """Return the refusal for a start with a purged run's id. ``same``: it has that run's workflow and input."""
     code, message = purged_runs.absence_of(run_id, known)
     anew = "" if known.status == COMPLETED else ", or the policy `retry_failed`"
     advice = f"{message}. Its id stays taken for a while; use another one{anew}"
@@ -142,7 +142,7 @@ def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
 
 
 def _next_generation(step: CommandContext, command: commands.StartRun) -> int:
-    """Return the generation of a run that replaces none; refuse an id that a removed run has."""
+    """Return the generation for a run whose id has no record; refuse if a purged run still reserves the id."""
     retention.check_cleared(step.txn, command.run_id)
     known = purged_runs.find(step.txn, command.run_id)
     if known is None:
@@ -157,7 +157,7 @@ def _next_generation(step: CommandContext, command: commands.StartRun) -> int:
 
 
 def _new(step: CommandContext, command: commands.StartRun, old: Run | None, generation: int) -> Run:
-    """Return the new run; it is kept no shorter than ``old``, whose place it takes."""
+    """Return the new run's record. Its retention is at least that of ``old``, the run that it replaces."""
     owner = owners.chosen(step.txn, command)
     return Run(
         command.run_id,
@@ -187,7 +187,7 @@ def _new(step: CommandContext, command: commands.StartRun, old: Run | None, gene
 
 
 def _gives_way(known: Run, command: commands.StartRun) -> bool:
-    """Return whether a run that ended makes room for another one; refuse if it is in the way."""
+    """Return True to replace an existing run and False to join it; raise `Refused` on a conflict."""
     if command.request and command.request == known.request:
         return False
     if command.policy == REJECT:
@@ -197,7 +197,7 @@ def _gives_way(known: Run, command: commands.StartRun) -> bool:
     if command.parent and known.parent == command.parent:
         return False
     if command.policy in (RESUME, RESUME_ANEW):
-        # What the parent asks for now may follow from steps that it has done again.
+        # A retried parent may request something different, based on the steps that it has repeated.
         if not known.live:
             return not does_same(known, command)
     elif not known.live and _is_of_old_parent(known, command):
@@ -215,12 +215,12 @@ def _gives_way(known: Run, command: commands.StartRun) -> bool:
 
 
 def does_same(known: Run, command: commands.StartRun) -> bool:
-    """Return whether a run is of the workflow and the input that are to be started."""
+    """Return whether a run has the workflow and the input that ``command`` would start."""
     return known.name == command.name and known.input_hash == sha256(bare(command.input)).digest()
 
 
 def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:
-    """Return whether ``known`` is the child of an earlier, forgotten run with its parent's id."""
+    """Return whether ``known`` is the child of an earlier, purged run that had the same id as the new parent."""
     old, new = parent_of(known.parent), parent_of(command.parent)
     return old is not None and new is not None and new.path != "" and old.asked < new.asked
 
@@ -228,7 +228,7 @@ def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:
 def join(
     step: CommandContext, known: Run, command: commands.StartRun, parent: Parent | None
 ) -> Result:
-    """Leave the run as it is; a parent that awaits it gets its end, even if it got it before."""
+    """Join an existing run. A parent that awaits it is sent its end, even if that was sent before."""
     run = outbox.begun(step, known)
     if parent is not None and parent.awaited:
         run = run._replace(parent=command.parent)
@@ -238,6 +238,6 @@ def join(
             run = children.tell(step, run, last)
     if run != known:
         runs.put(step.txn, run, known)
-    # Schedules count what they began, also if the first answer to this very start was lost.
+    # Schedules count the runs that they start, even if the first response to this same start was lost.
     began = parent is not None and not parent.path and known.parent == command.parent
     return ["ok", "started" if began else "joined", known.version]

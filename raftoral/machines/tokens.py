@@ -1,4 +1,4 @@
-"""Who may use the API, in group 0: ``t/<id>`` are tokens, ``v/<serial>`` revoked certificates."""
+"""API credentials in group 0. Keys: ``t/<id>`` tokens, ``v/<serial>`` revoked certificates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ ID_LENGTH: Final = 12
 
 
 class Token(NamedTuple):
-    """Times are milliseconds since 1970. A revoked one stays, so that a late copy of its command adds nothing."""
+    """A stored API token. Times are milliseconds since 1970.
+
+    A revoked token is kept, so that a late duplicate of its `AddToken` cannot restore it.
+    """
 
     digest: str
     name: str
@@ -31,7 +34,7 @@ class Token(NamedTuple):
 
     @property
     def id(self) -> str:
-        """What people call it; no secret."""
+        """The token's public id, which is not secret."""
         return self.digest[:ID_LENGTH]
 
 
@@ -47,12 +50,12 @@ def tokens(reader: Reader) -> Iterator[Token]:
 
 
 def revoked_certificates(reader: Reader) -> set[str]:
-    """Return their serial numbers, in hexadecimal digits."""
+    """Return the serial numbers of the revoked certificates, in hexadecimal."""
     return {key[len(REVOKED) :].decode() for key, _ in reader.scan(REVOKED)}
 
 
 def add(txn: Transaction, now: int, command: AddToken) -> None:
-    """Store a token; the same one again changes nothing."""
+    """Store a token. A duplicate changes nothing."""
     if not re.fullmatch("[0-9a-f]{64}", command.digest):
         raise UsageError("the digest of a token is its SHA-256, as 64 hexadecimal digits")
     if not (len(command.name) <= 100 and command.name.isprintable()):

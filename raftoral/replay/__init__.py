@@ -1,1 +1,1 @@
-"""Effects, histories, and the interpreter that brings them together."""
+"""Effects, histories, and the interpreter that replays a workflow against its history."""

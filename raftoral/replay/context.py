@@ -1,4 +1,4 @@
-"""What an activity may know about its own attempt: the owner provides it, a replay does not."""
+"""The context that an activity can read during an attempt. The owner provides it; a replay does not."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 DETAILS_BYTES_MAX: Final = 16 * 1024
-"""The largest size of the details in one heartbeat: they may come to stand in a history."""
+"""The maximum size of one heartbeat's details. It is small because they may end up in a history."""
 
 DETAILS_DEPTH_MAX: Final = VALUE_DEPTH_MAX - 2
-"""They are recorded inside the details of a failure."""
+"""Two levels are reserved, because the details are recorded inside the details of a failure."""
 
 LAST_HEARTBEAT: Final = "last_heartbeat"
-"""The name under which a failure's details keep the last heartbeat of its attempt."""
+"""The key in a failure's details that holds the attempt's last heartbeat."""
 
 
 class ResultAccess(Protocol):
-    """What an activity needs in order to keep a copy of its result outside the history."""
+    """The services that an activity needs to store a copy of its result outside the history."""
 
     incarnation: str
     """Distinguishes the run from earlier and later ones with the same id."""
@@ -39,25 +39,25 @@ class ResultAccess(Protocol):
         """Return whether the step of a cancelled attempt is still open, so that another attempt may follow."""
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
-        """Return a packed result as it may be stored: encrypted if the run is.
+        """Return a packed result in the form to store, which is encrypted if the run is.
 
-        ``function`` is the qualified name of what returned it. If that is the activity itself, a result that the
-        workflow would reject fails here with ``BadResult``.
+        ``function`` is the qualified name of the function that returned it. If that is the activity itself, a
+        result that the workflow would reject fails here with ``BadResult``.
         """
 
     def open(self, stored: bytes) -> Future[bytes]:
-        """Return the packed result that `seal` was given."""
+        """Reverse `seal`: return the packed result."""
 
 
 class Pulse:
-    """What an attempt under way and its owner exchange, from any thread, without a wake-up."""
+    """Heartbeat and cancellation state that an attempt shares with its owner. Any thread may poll or set it."""
 
     __slots__ = ("beaten_at", "cancelled", "clock", "results", "told")
 
     def __init__(
         self, clock: Callable[[], float] = lambda: 0.0, last_heartbeat: Value = None
     ) -> None:
-        """``clock`` gives monotonic seconds; ``last_heartbeat`` counts until the next one."""
+        """``clock`` returns monotonic seconds. ``last_heartbeat`` is kept until the attempt reports new details."""
         self.clock = clock
         self.beaten_at = clock()
         self.told = b"" if last_heartbeat is None else pack(last_heartbeat)
@@ -65,21 +65,21 @@ class Pulse:
         self.results: ResultAccess | None = None
 
     def beat(self, packed: bytes) -> None:
-        """Note that the attempt is alive, and its packed details (empty: no new ones)."""
+        """Record a heartbeat with its packed details. Empty details keep the previous ones."""
         self.told = packed or self.told
         self.beaten_at = self.clock()
 
 
 @dataclass(frozen=True, slots=True)
 class ActivityContext:
-    """One attempt of one activity.
+    """The context of one attempt of an activity.
 
-    ``generation`` is that in its idempotency key, which a retry of the run keeps. ``attempt``
-    counts from 1, also those whose owner was lost in the middle; ``epoch`` only grows when another
-    node takes the run over, so it can fence off a late predecessor. ``last_heartbeat`` holds the
-    last details that an earlier attempt reported, or None. If the owner was lost, it is up to 2
-    seconds old. ``part`` names the part of the work that is being done, see `remember`; it is empty
-    outside any.
+    - ``generation`` is the generation in the idempotency key. A retry of the run keeps it.
+    - ``attempt`` counts from 1, and includes attempts that were interrupted by the loss of their owner.
+    - ``epoch`` increases when another node takes the run over, so it can serve as a fencing token.
+    - ``last_heartbeat`` holds the last details that an earlier attempt reported, or None. If the owner was lost,
+      they can be up to 2 seconds old.
+    - ``part`` names the part of the work in progress (see `remember`), and is empty outside any part.
     """
 
     run_id: RunId
@@ -96,20 +96,20 @@ class ActivityContext:
 
     @property
     def idempotency_key(self) -> str:
-        """Return the key that stays the same when this step is attempted again.
+        """Return a key that is the same for every attempt of this step.
 
-        It is the step's own, or else ``run id/generation/path``, and inside a part the name of that
-        after it: a service that deduplicates by it does the work once.
+        It is the step's explicit key, or else ``run id/generation/path``. Inside a part, the part's name is
+        appended. A service that deduplicates by this key does the work only once.
         """
         key = self.key or f"{self.run_id}/{self.generation}/{self.path}"
         return f"{key}/{self.part}" if self.part else key
 
     def heartbeat(self, details: Any = None) -> None:
-        """Report that this attempt is alive, and its progress, which the next attempt can read.
+        """Report that this attempt is alive, with progress details that the next attempt can read.
 
-        You can call this from any thread, as often as you like: it is written every 2 seconds at
-        most. ``details`` is any value that can be stored, up to 16 KiB, else `InvalidInput` or
-        `LimitExceeded`; None keeps the ones before.
+        You can call this from any thread and as often as you like; it is written at most every 2 seconds.
+        ``details`` is any storable value of up to 16 KiB, and None keeps the previous details. Other values raise
+        `InvalidInput` or `LimitExceeded`.
         """
         plain = self.rules.values.progress(details)
         packed = b""
@@ -118,23 +118,23 @@ class ActivityContext:
         self.pulse.beat(packed)
 
     def forget(self, part: str) -> None:
-        """Have the next attempt do a part of this one again, because its result led to a failure.
+        """Make the next attempt repeat a part of this attempt, because the part's result led to a failure.
 
-        It forgets the parts inside it too, and nothing if this attempt succeeds. Inside a part, ``part`` is the
-        name inside that one. `UsageError` if this attempt has no such part.
+        Parts nested in it are repeated too. The call has no effect if this attempt succeeds. Inside a part,
+        ``part`` is relative to that part. Raises `UsageError` if this attempt has no such part.
         """
         self.memory.forget(self.inside(part).part)
 
     def inside(self, part: str) -> ActivityContext:
-        """Return the context for the work of a part of this one."""
+        """Return the context for a part nested in this context."""
         return replace(self, part=f"{self.part}/{part}" if self.part else part)
 
     @property
     def cancelled(self) -> bool:
         """Return whether the result of this attempt is no longer needed.
 
-        A plain function looks at it now and then and returns or raises; after 5 s it is not waited
-        for. A coroutine function is cancelled as a task is.
+        A synchronous activity should check this periodically and then return or raise; after 5 s the node stops
+        waiting for it. A coroutine function is cancelled like any asyncio task.
         """
         return self.pulse.cancelled
 
@@ -143,7 +143,7 @@ attempt_context: ContextVar[ActivityContext] = ContextVar("attempt_context")
 
 
 def current() -> ActivityContext:
-    """Return the context of the attempt that calls this; `UsageError` outside an activity."""
+    """Return the context of the calling attempt; raise `UsageError` outside an activity."""
     try:
         return attempt_context.get()
     except LookupError:
@@ -151,9 +151,9 @@ def current() -> ActivityContext:
 
 
 def for_next_attempt(failure: list[Value], told: bytes, context: ActivityContext) -> list[Value]:
-    """Return a stored failure with what the next attempt needs of this one.
+    """Return a stored failure, extended with the data that the next attempt needs.
 
-    That is its last heartbeat, packed in ``told``, and the parts that are to be done again.
+    That is the last heartbeat, packed in ``told``, and the parts to repeat.
     """
     name, message, details, *where = failure
     more: dict[str, Value] = {LAST_HEARTBEAT: unpack(told)} if told else {}

@@ -1,4 +1,4 @@
-"""Events of a history as one line each, for people and transcripts."""
+"""Format history events as single lines, for display and for transcripts."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ FIELDS_SHOWN: Final = 200
 
 
 def describe(event: Event) -> str:
-    """Return one line for people and transcripts: the kind, the path, and what was recorded."""
+    """Return an event as one line: its kind, its path and the recorded data."""
     return visible(_line(event))
 
 
@@ -130,12 +130,12 @@ def _failure(value: Value) -> str:
 
 
 def error_line(error: WorkflowFailed) -> str:
-    """Return an error with its fields. The message is whole: it may name several errors."""
+    """Return an error with its fields. The message is not shortened, since it may name several errors."""
     return f"{error} {fields_text(error.details)}".rstrip()
 
 
 def fields_text(details: Mapping[str, Value]) -> str:
-    """Return the fields of an error, without what the engine has added; empty if there are none."""
+    """Format the fields of an error, except those that the engine added; empty if there are none."""
     own = {key: each for key, each in details.items() if key not in (LAST_HEARTBEAT, PARTS_TO_REDO)}
     if own.get("outcome") == "unknown":
         del own["outcome"]
@@ -143,7 +143,7 @@ def fields_text(details: Mapping[str, Value]) -> str:
 
 
 def describe_call(call: bytes) -> str:
-    """Return a recorded call as text, for example ``charge('o-1', 30)``."""
+    """Format a recorded call, for example as ``charge('o-1', 30)``."""
     match unpack(call):
         case [str(activity), list(args), dict(kwargs)]:
             parts = [short(arg, 40) for arg in args]
@@ -156,12 +156,12 @@ def describe_call(call: bytes) -> str:
 
 
 def last_key(path: str) -> str:
-    """Return the key of a step without its branch and its turn: ``book`` for ``legs[2]/book#1``."""
+    """Return a step's key without its branch and its counter: ``book`` for ``legs[2]/book#1``."""
     return path.rpartition("/")[2].partition("#")[0]
 
 
 def step_name(event: ActivityEnded | ChildEnded | CallbackEnded) -> str:
-    """Return the activity that has ended; for other steps, and in encrypted runs, the key. Never fails."""
+    """Return the name of the step's activity, or its key for other steps and encrypted runs. Never raises."""
     if isinstance(event, ActivityEnded):
         with suppress(CorruptionError):
             match unpack(event.call):

@@ -1,7 +1,7 @@
-"""Why code does not repeat a history, in words: what was inserted, removed, moved, renamed, changed.
+"""Explain why code diverges from a history: which step was inserted, removed, moved, renamed or changed.
 
-`compare` is a pure function of two lists of steps; `explain` makes the lists from a history and the
-code. Steps are compared branch by branch, since the log alone decides which branch goes first.
+`explain` builds two lists of steps, from the history and from the code, and the pure function `compare` finds
+their first difference. Steps are compared branch by branch, since only the log decides how branches interleave.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from raftoral.replay.scheduler import Begin
 
 AROUND: Final = 3
-"""How many rows of the table stand before the divergence, and behind it."""
+"""How many rows of the table are shown before the divergence, and after it."""
 
 DIFFERENCES_MAX: Final = 8
 NAMES_MAX: Final = 3
 TEXT_COLUMNS: Final = 36
-"""How many differing values and missing steps are named, and how wide a step is in the table."""
+"""Display limits: differing values listed, missing steps listed, and the width of a step in the table."""
 
 _KINDS: Final = {"set": "checkpoint", "branches": "group of branches", "child": "call"}
 _TIMERS: Final = frozenset({"sleep", "receive", "compute"})
@@ -48,9 +48,9 @@ _TIMERS: Final = frozenset({"sleep", "receive", "compute"})
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the table: a recorded step and what stands in its place now.
+    """One row of the table: a recorded step, and the step that the code now yields in its place.
 
-    ``same`` says that both are equal. Either may be None, not both.
+    ``same`` is true if the two are equal. Either may be None, but not both.
     """
 
     recorded: Step | None
@@ -60,12 +60,15 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """The first place at which code leaves a history.
+    """The first point at which code diverges from a history.
 
-    ``cause`` is ``inserted``, ``removed``, ``moved``, ``renamed``, ``arguments``, ``kind``,
-    ``returned``, ``goes on`` or ``unreadable``; ``words`` say it; ``differences`` are the values that differ.
-    ``rows`` are the whole table, ``at`` the number of the row of the divergence, ``line`` the place in
-    the code; ``ended`` says that the code came to its end, so that what is missing is gone.
+    - ``cause``: ``inserted``, ``removed``, ``moved``, ``renamed``, ``arguments``, ``kind``, ``returned``, ``goes
+      on`` or ``unreadable``.
+    - ``words``: the explanation for users.
+    - ``differences``: the values that differ.
+    - ``rows``: the whole table, in which ``at`` is the index of the divergent row.
+    - ``line``: the location in the code.
+    - ``ended``: the code ran to its end, so any missing step was really removed.
     """
 
     cause: str
@@ -81,14 +84,14 @@ class Divergence:
 
 
 def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence | None:
-    """Return why the code does not repeat ``history``; None if it does, as far as that goes."""
+    """Return why the code diverges from ``history``; None if it replays all of it."""
     events = [decode(data) for data in history]
     try:
         advance(run_id, begin, history)
     except UnreadableValue as error:
         return Divergence("unreadable", str(error), (), (), 0, "", ended=False)
     except NonDeterminismError:
-        pass  # The steps show more.
+        pass  # Comparing the steps gives a better explanation.
     yielded, ended = yielded_steps(run_id, begin, history)
     return compare(recorded_steps(events), yielded, ended=ended)
 
@@ -98,8 +101,8 @@ def compare(
 ) -> Divergence | None:
     """Return the first difference between the steps of a history and those of the code.
 
-    ``ended`` says that the code came to its end, so that what it did not ask for is gone. None if
-    the code asks for all that was recorded, in the order of each branch.
+    ``ended`` means that the code ran to its end, so any step that it did not yield was removed. Returns None if
+    the code yields every recorded step, in the recorded order within each branch.
     """
     branches = branches_of(recorded, yielded)
     mine, theirs = by_branch(recorded, branches), by_branch(yielded, branches)
@@ -111,7 +114,7 @@ def compare(
     if not firsts:
         return None
     known = {step.name for step in yielded}
-    # A branch that the code never enters, or has not reached, explains nothing.
+    # Prefer branches in which the code yielded something: one that it never reached explains nothing.
     told = [first for first in firsts if first[2] < len(theirs[first[1]]) or ended] or firsts
     old, branch, index = min(told, key=lambda first: first[0].position)
     now = theirs[branch][index : index + 1]
@@ -137,7 +140,7 @@ def _same_kind(old: Step, new: Step) -> bool:
 
 
 def _same_asked(old: Step, new: Step) -> bool:
-    # `==` alone would take True for 1, and 1 for 1.0.
+    # Plain `==` would treat True, 1 and 1.0 as equal.
     return old.asked is None or new.asked is None or _exact(old.asked) == _exact(new.asked)
 
 
@@ -155,7 +158,7 @@ def _exact(value: Any) -> Any:
 def _judge(
     old: Sequence[Step], new: Sequence[Step], known: set[tuple[str, int]], ended: bool
 ) -> tuple[str, str, list[str]]:
-    """Return cause, words and differing values, for the rest of both sides of one branch."""
+    """Return the cause, explanation and differing values, given one branch's steps from the divergence on."""
     was = old[0]
     if not new:
         return "removed", f"{_called(was)} is not here any more", []
@@ -188,7 +191,7 @@ def _judge(
 
 
 def _changed(was: Step, now: Step) -> tuple[str, str, list[str]]:
-    """Return how a step of one name differs: in its kind, or in what it asks for."""
+    """Explain how two steps with the same name differ: in their kind, or in their arguments."""
     if not _same_kind(was, now):
         words = f"{_called(was)} was a {_KINDS.get(was.kind, was.kind)}"
         return "kind", f"{words} and is a {_KINDS.get(now.kind, now.kind)} now", []
@@ -218,7 +221,7 @@ def _differences(was: Step, now: Step) -> list[str]:
         case "compute":
             return _call_differences(unpack(was.asked), unpack(now.asked))
         case "end" | "child":
-            # Both hold what happens and with what, in this order.
+            # Both hold the action first, and then its value.
             pairs = zip(was.asked, now.asked, strict=True)
             return _cut(line for old, new in pairs for line in _walk("", old, new))
         case _:
@@ -240,7 +243,7 @@ def _cut(lines: Iterable[str]) -> list[str]:
 
 
 def _walk(place: str, old: object, new: object) -> Iterator[str]:
-    """Yield ``place: old -> new`` for each value that differs, deep inside."""
+    """Yield ``place: old -> new`` for each nested value that differs."""
     match old, new:
         case dict(), dict():
             for key in [*old, *(key for key in new if key not in old)]:
@@ -249,7 +252,7 @@ def _walk(place: str, old: object, new: object) -> Iterator[str]:
         case [*_], [*_]:
             one, other = list(old), list(new)
             for index in range(max(len(one), len(other))):
-                # Arguments are counted as people count them.
+                # Number arguments from 1.
                 inner = f"{place}{index + 1}" if place == "argument " else f"{place}[{index}]"
                 yield from _pair(inner, dict(enumerate(one)), dict(enumerate(other)), index)
         case _:
@@ -271,7 +274,7 @@ def _pair(place: str, old: dict[Any, object], new: dict[Any, object], key: objec
 def _table(
     recorded: Sequence[Step], yielded: Sequence[Step], old: Step, now: Step | None
 ) -> tuple[tuple[Row, ...], int]:
-    """Return all rows, in the order of the record, and the number of the one where both part."""
+    """Return all rows in recorded order, and the index of the divergent row."""
     by_name = {step.name: step for step in yielded}
     names = {step.name for step in recorded}
     extra = [step for step in yielded if step.name not in names and step.kind != CLOSED]
@@ -279,7 +282,7 @@ def _table(
     at = 0
     for step in recorded:
         if step.kind == CLOSED and step is not old:
-            continue  # It stands for nothing that an author wrote.
+            continue  # It corresponds to no statement in the workflow.
         other = by_name.get(step.name)
         if step is old:
             at = len(rows)
@@ -293,7 +296,7 @@ def _table(
 
 
 def render(divergence: Divergence) -> list[str]:
-    """Return the words, the differing values and the table around the divergence, as lines."""
+    """Return the lines to display: the explanation, the differing values, and the table around the divergence."""
     if not divergence.rows:
         return [divergence.words]
     first = max(0, divergence.at - AROUND)

@@ -1,4 +1,4 @@
-"""Failures as data: what a history keeps of an exception, and the exception that it becomes again."""
+"""Convert exceptions to the failures that a history stores, and failures back to exceptions."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WHERE_MAX: Final = 300
 CLASSES_MAX: Final = 20
 
 FIELDS_BYTES_MAX: Final = VALUE_BYTES_MAX - 4 * MESSAGE_MAX - 1024
-"""A value's size, less the room for name and message."""
+"""The maximum size of a value, minus space for the name and the message."""
 
 Declared: TypeAlias = "Mapping[str, Sequence[str]] | None"
 """The fields that a `.rwf` program declares, by the name of their error."""
@@ -39,19 +39,19 @@ _MAYBE_DONE: Final = frozenset(
         "HeartbeatTimeout", "Interrupted", "ProcessDied", "Timeout", "TimeoutError",
     }
 )  # fmt: skip
-"""The failures of attempts that may have worked: their answer was lost, or came too late.
+"""Names of failures whose attempt may have taken effect: the response was lost or late.
 
-Never add a name: replays read this set. `raftoral.replay.outcomes` judges all other errors.
+Never add a name, because replays depend on this set. `raftoral.replay.outcomes` classifies all other errors.
 """
 
 _NOT_REACHED: Final = frozenset(
     {"ConnectionError", "ConnectionRefusedError", "Unavailable", "gaierror"}
 )
-"""The failures of attempts that did not work. They say nothing about the attempts before."""
+"""Names of failures whose attempt never reached its target. They say nothing about earlier attempts."""
 
 
 def outcome_unknown(failure: Value) -> bool:
-    """Return whether a step that ended in this stored failure may still have worked."""
+    """Return whether a step that ended with this stored failure may still have taken effect."""
     match failure:
         case [str(name), _, dict(details), *_]:
             return name in _MAYBE_DONE or details.get("outcome") == "unknown"
@@ -60,10 +60,10 @@ def outcome_unknown(failure: Value) -> bool:
 
 
 def still_unknown(failure: Failure, *, whatever: bool = False) -> Failure:
-    """Return the failure of an attempt behind one that may have worked.
+    """Return the failure to record for an attempt that follows one with an unknown outcome.
 
-    It says that the outcome of the step is unknown, if the failure says nothing about the attempts
-    before; with ``whatever`` it always says so.
+    The step's outcome stays unknown if the new failure says nothing about earlier attempts, or if ``whatever`` is
+    set.
     """
     name, message, details, *where = failure
     if not isinstance(details, dict):
@@ -74,7 +74,7 @@ def still_unknown(failure: Failure, *, whatever: bool = False) -> Failure:
 
 
 def concluded(failure: Failure, *, unsure: bool) -> Failure:
-    """Return the failure of an attempt as it is recorded; ``unsure`` if an earlier one may have worked."""
+    """Return an attempt's failure as it is recorded. ``unsure``: an earlier attempt may have taken effect."""
     name, message, details, *rest = still_unknown(failure) if unsure else failure
     if isinstance(details, dict) and details.get("outcome") == UNREACHED:
         details = {key: value for key, value in details.items() if key != "outcome"}
@@ -82,12 +82,12 @@ def concluded(failure: Failure, *, unsure: bool) -> Failure:
 
 
 def failure_of(error: BaseException, declared: Declared = None, rules: Rules = EARLIER) -> Failure:
-    """Return an exception as stored: its name, message and declared fields. Never fails.
+    """Convert an exception to a stored failure: its name, message and declared fields. Never raises.
 
-    Only fields that the exception's class declares by annotation, or that are ``declared`` for its name,
-    are kept: other attributes may hold secrets or be unequal on another node. A field that cannot be
-    stored, or is too large, is left out, and the message says so; it is cut at 4,000 characters.
-    Without the ``rules`` of a run, the fields have the form that every release reads.
+    A field is kept only if the exception's class annotates it, or if ``declared`` lists it. Other attributes may
+    hold secrets or differ between nodes. A field that is too large or cannot be stored is omitted, and the
+    message says so. The message is truncated to 4,000 characters. Without the run's ``rules``, fields are stored
+    in the form that every release reads.
     """
     if isinstance(error, WorkflowFailed):
         name, message = str(error.name), str(error.message)
@@ -104,9 +104,9 @@ def failure_of(error: BaseException, declared: Declared = None, rules: Rules = E
 
 
 def recorded(error: BaseException, *, explained: bool = True) -> Failure:
-    """Return the failure that `as_error` made an exception of.
+    """Reverse `as_error`: return the stored failure that an exception was built from.
 
-    Classes and traceback need format 3, so only a failure that is to be ``explained`` has them.
+    Classes and traceback need format 3, so they are included only if ``explained`` is set.
     """
     return _passed_on(error, CURRENT if explained else EARLIER)
 
@@ -121,9 +121,9 @@ def _passed_on(error: BaseException, rules: Rules) -> Failure:
 
 
 def ended_by(error: BaseException, rules: Rules) -> Failure:
-    """Return the failure of a run. If the workflow's own code raised it, the traceback is that code's.
+    """Return the failure that ends a run. If the workflow's own code raised it, it includes that traceback.
 
-    A replay compares such an end by its name alone, so the lines may move.
+    A replay compares such an end by its name only, so line numbers may change.
     """
     passed_on = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
     if passed_on or not rules.explains_failures or isinstance(error, Cancelled):
@@ -135,10 +135,10 @@ def ended_by(error: BaseException, rules: Rules) -> Failure:
 def raised(
     error: BaseException, declared: Declared = None, rules: Rules = CURRENT, *, located: bool = True
 ) -> Failure:
-    """Return the failure of an attempt: `failure_of` what it raised, and all that only the live exception knows.
+    """Return an attempt's failure: `failure_of` the exception, plus the data that only the live exception has.
 
-    That is whether its outcome is in doubt, its classes, its traceback and, if it is to be ``located``, the
-    last line of the application's own code.
+    That is whether the outcome is unknown, the classes, the traceback and, with ``located``, the innermost line
+    of the application's own code.
     """
     failure: Any = failure_of(error, declared, rules)
     outcome = outcome_of(error)
@@ -160,7 +160,7 @@ def _with_origin(failure: Failure, where: str, classes: Sequence[str], traceback
 
 
 def _classes(error: BaseException) -> Sequence[str]:
-    """Return the names of an exception's class and its bases, without those that all have."""
+    """Return the names of an exception's class and its bases, except `Exception` and `BaseException`."""
     if type(error) is WorkflowFailed:
         return error.classes
     kinds = (kind for kind in type(error).__mro__ if issubclass(kind, BaseException))
@@ -169,7 +169,7 @@ def _classes(error: BaseException) -> Sequence[str]:
 
 
 def class_name(kind: type) -> str:
-    """Return the name of an exception class with its module, the same in a node and its worker processes."""
+    """Return an exception class's name with its module. It is the same in a node and in its worker processes."""
     module = kind.__module__
     return f"{'__main__' if module.startswith('__') else module}.{kind.__name__}"
 
@@ -182,25 +182,25 @@ def _fields(error: BaseException, declared: Declared) -> dict[str, Any]:
         if kind.__module__.partition(".")[0] == "raftoral":
             continue
         for name in (*_annotated(kind), *(declared or {}).get(kind.__name__, ())):
-            with suppress(Exception):  # It is not set, or a property that raises.
+            with suppress(Exception):  # The attribute is unset, or a property that raises.
                 found.setdefault(name, getattr(error, name))
     return found
 
 
 def _annotated(kind: type) -> list[str]:
-    """Return the public fields that a class itself declares; no class variables."""
+    """Return the public fields that a class itself declares, except class variables."""
     hints = written(kind).items()
     return [name for name, hint in hints if "ClassVar" not in str(hint) and name[0] != "_"]
 
 
 def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Value], list[str]]:
-    """Return the fields that can be stored, and what is wrong with each of the others."""
+    """Return the fields that can be stored, and a message for each field that cannot."""
     plain: dict[str, Any] = {}
     sizes, unfit = {}, []
     for name, value in fields.items():
         try:
             stored = rules.values.data(value)
-            # No class is declared where an error is read, so an object is kept as plain data.
+            # The reader of an error declares no class for its fields, so store objects as plain data.
             field = {str(name): to_plain(value) if holds_objects(stored) else stored}
             sizes[str(name)] = len(pack_value([field]))
             plain |= field
@@ -217,12 +217,12 @@ def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Valu
 
 
 def _storable(text: str, length_max: int) -> str:
-    """Return ``text`` as any history can hold it: cut, and without halves of characters."""
+    """Truncate ``text`` and replace lone surrogates, so that a history can store it."""
     return text[:length_max].encode("utf-8", "replace").decode()
 
 
 def thrown(failure: Value, attempts: int = 0) -> WorkflowFailed:
-    """Return a stored failure as the application's code gets it: its fields are the values that went in."""
+    """Return a stored failure as the exception that application code sees, with its field values restored."""
     error = as_error(failure, attempts)
     error.details = {name: result_as(each) for name, each in error.details.items()}
     return error

@@ -1,4 +1,4 @@
-"""The application's frames in a traceback, without locals, source text or private folders."""
+"""Extract the application's frames from a traceback, without locals, source text or private directories."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class Frame(NamedTuple):
-    """One call: ``file`` begins at its top-level package."""
+    """One stack frame. ``file`` is a path that starts at the top-level package."""
 
     file: str
     line: int | None
@@ -23,22 +23,22 @@ class Frame(NamedTuple):
 
 
 def is_library(module: str, file: str) -> bool:
-    """Return whether a module is installed or part of Python."""
+    """Return whether a module is an installed package or part of the standard library."""
     installed = "site-packages" in file or "dist-packages" in file
     return installed or module.partition(".")[0] in sys.stdlib_module_names
 
 
 def entry_package(error: BaseException) -> str:
-    """Return the package of the function that Raftoral called; empty if the error never left Raftoral.
+    """Return the package of the function that Raftoral called; empty if all frames are Raftoral's.
 
-    It is the application's, even if that is installed among the libraries.
+    That package counts as the application, even if it is installed among the libraries.
     """
     packages = (_module(frame).partition(".")[0] for frame, _ in walk_tb(error.__traceback__))
     return next((each for each in packages if each not in ("raftoral", "raftoral_repl")), "")
 
 
 def own_frames(error: BaseException, package: str) -> list[Frame]:
-    """Return the frames of ``package`` and of all code that is no library, outermost first."""
+    """Return the frames of ``package`` and of all non-library code, outermost first."""
     found = []
     for frame, line in walk_tb(error.__traceback__):
         module, code = _module(frame), frame.f_code
@@ -51,13 +51,13 @@ def own_frames(error: BaseException, package: str) -> list[Frame]:
 
 
 def _module(frame: FrameType) -> str:
-    """Return the name of a frame's module, also if it runs as ``__main__``."""
+    """Return the name of a frame's module, even if it runs as ``__main__``."""
     spec = frame.f_globals.get("__spec__")
     return str(getattr(spec, "name", None) or frame.f_globals.get("__name__"))
 
 
 def _short(module: str, file: str) -> str:
-    """Return a file without the folders above its package, which are private."""
+    """Return a file's path without the directories above its package, which are private."""
     path, name = PurePath(file), module.replace(".", "/")
     known = (f"{name}.py", f"{name}/__init__.py")
     return next((each for each in known if path.as_posix().endswith(f"/{each}")), path.name)

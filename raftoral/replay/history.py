@@ -1,16 +1,13 @@
-"""The settled steps of one run: what each event holds, and its canonical bytes.
+"""The events that make up a run's history, and their canonical encoding.
 
-Owns the event kinds and their encoding; nothing else enters a history. An event's bytes are packed
-once and are compared and stored as they are ever after.
+An event is encoded once; from then on its bytes are stored and compared unchanged. There are three categories:
 
-There are three classes of events. What the code *yielded* (`CellSet`, `Logged`, `BranchesOpened`, `BranchesClosed`,
-`ChildRequested`, `ChildAbandoned`, `ContinuedAsNew`, `RunEnded`) follows from the events before it. An *answer* of the owner
-(`AttemptFailed`, `AttemptClaimed`, `ActivityEnded`, `TimerStarted`, `TimerFired`, `SignalReceived`, `ValueRecorded`, `CallbackOpened`, `UpdateAnswered`)
-is to something that a branch waits for; `Remembered` brings one nearer. An *arrival* (`RunStarted`, `ChildEnded`, `CallbackEnded`,
-`CancelRequested`, `StepSkipped`, `CompensationsRetried`, `LimitsRenewed`, `HistoryFull`, `Paused`, `Resumed`) is written by the group itself and may stand between any two.
+- `Yielded` events follow deterministically from the code and the preceding events.
+- `Answer` events are recorded by the owner. They resolve something that a branch waits for, or record progress on it.
+- `Arrival` events are written by the group itself, and can appear at any position.
 
-Some answers stand *beside* the history (`is_beside`): the group keeps the newest of a step until the step
-is settled, so that a new owner knows of them, and forgets them then. They fill no history.
+Some answers are stored outside the history (`is_beside`), and do not count towards its limits. The group keeps a
+step's most recent ones until the step is settled, so that a new owner can read them.
 """
 
 from __future__ import annotations
@@ -47,40 +44,43 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 Failure: TypeAlias = "list[Value]"
-"""A failure as stored: [name, message, details]; and behind them, if an activity's code raised it, the
-line that did. From format 3 on, a map of ``classes`` and ``traceback`` may follow the line, which may then be empty."""
+"""A stored failure: ``[name, message, details]``.
+
+If an activity's code raised it, the source line follows. From format 3 on, a map of ``classes`` and ``traceback``
+may follow the line, which may then be empty.
+"""
 
 CALL_BYTES_MAX: Final = 256
-"""A call is recorded whole up to this size, and as a digest of its arguments above it."""
+"""A call up to this size is recorded in full. A larger one is recorded as a digest of its arguments."""
 
 HISTORY_EVENTS_MAX: Final = 20_000
 HISTORY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""How long a history may grow before the workflow meets ``HistoryTooLong``.
+"""How far a history may grow before ``HistoryTooLong`` is raised in the workflow.
 
-It has as much room again to clean up, and compensations are stored however long it gets.
+The workflow may then use the same amount again to clean up. Compensations are stored regardless of the limits.
 """
 
 HISTORY_TOO_LONG: Final = "HistoryTooLong"
-"""The name of the failure that a workflow meets then, and of the end of one that still goes on."""
+"""The name of the failure raised at the limit. It also terminates a run that reaches twice the limit."""
 
 
 BRANCHES_MAX: Final = 1_000
-"""How many branches of one group may run at once."""
+"""How many branches of one group may run concurrently."""
 
 ITEMS_MAX: Final = HISTORY_EVENTS_MAX
-"""How many branches a group with a limit may have in all."""
+"""The total number of branches that a group with a concurrency limit may have."""
 
 FAILURES_MAX: Final = 10
-"""How many failed attempts of a step a history holds before it leaves most of them out."""
+"""How many failed attempts of a step are all recorded in the history. Most later ones are omitted."""
 
 CHAIN_BYTES: Final = 16
 
 DUE_MAX: Final = 253_402_300_799_999
-"""The last moment that a timer may wait for: the end of the year 9999."""
+"""The latest due time of a timer: the end of the year 9999."""
 
 
 class RunStarted(NamedTuple):
-    """The first event: which definition runs, on what, since when, and by which `raftoral.replay.rules`."""
+    """The first event: the run's definition, input, start time and `raftoral.replay.rules`."""
 
     name: str
     version: int
@@ -93,17 +93,17 @@ class RunStarted(NamedTuple):
 
 
 class CellSet(NamedTuple):
-    """A checkpoint cell got a value."""
+    """A checkpoint was set."""
 
     path: str
     value: Value
 
 
 class AttemptFailed(NamedTuple):
-    """An attempt failed and will be repeated at ``next_at``.
+    """An attempt failed, and the next one is due at ``next_at``.
 
-    ``attempt`` counts every attempt that began, ``lost`` those of them that had no end, because their
-    owner was lost. ``kept`` puts it into the history whatever its number, as commit a8fbda7 did.
+    ``attempt`` counts every attempt that started, and ``lost`` counts those that never finished because their
+    owner was lost. ``kept`` forces the event into the history regardless of its number, as commit a8fbda7 did.
     """
 
     path: str
@@ -115,16 +115,16 @@ class AttemptFailed(NamedTuple):
 
 
 class HeartbeatNoted(NamedTuple):
-    """The last heartbeat of the attempt under way. It always stands beside the history."""
+    """The latest heartbeat of the attempt in flight. It is always stored outside the history."""
 
     path: str
     details: Value
 
 
 class Remembered(NamedTuple):
-    """A part of an activity's work has a result, which every later attempt of the step gets.
+    """The result of one part of an activity's work, which every later attempt of the step reuses.
 
-    ``failures`` counts the attempts of the step that had failed by then.
+    ``failures`` is the number of the step's attempts that had failed by then.
     """
 
     path: str
@@ -134,10 +134,10 @@ class Remembered(NamedTuple):
 
 
 class ActivityEnded(NamedTuple):
-    """A compute is settled: with its result, or with the failure that no attempt is left for.
+    """An activity call ended: with its result, or with the failure of its last attempt.
 
-    ``call`` holds the packed ``[activity, args, kwargs]`` (a digest where that is long), so that a
-    replay can detect changed arguments.
+    ``call`` holds the packed ``[activity, args, kwargs]`` (a digest if that is long), so that a replay can detect
+    changed arguments.
     """
 
     path: str
@@ -148,20 +148,20 @@ class ActivityEnded(NamedTuple):
 
 
 class TimerStarted(NamedTuple):
-    """A wait began that ends at ``due``."""
+    """A timer was started that fires at ``due``."""
 
     path: str
     due: Millis
 
 
 class TimerFired(NamedTuple):
-    """The wait ended by its timer."""
+    """A timer fired."""
 
     path: str
 
 
 class SignalReceived(NamedTuple):
-    """A signal was taken from the mailbox; the payload is kept so that a history stands alone."""
+    """A signal was received from the mailbox. The payload is included so that the history is self-contained."""
 
     path: str
     signal_id: str
@@ -169,23 +169,23 @@ class SignalReceived(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A line was written to the log, once."""
+    """The workflow logged a line. Recording it ensures that it is logged only once."""
 
     path: str
     text: str
 
 
 class BranchesOpened(NamedTuple):
-    """A group of ``n`` branches began: a parallel, a race or a fan-out."""
+    """A group of ``n`` branches started: a parallel, a race or a fan-out."""
 
     path: str
     n: int
 
 
 class BranchesClosed(NamedTuple):
-    """A group of branches is over; ``order`` holds their indexes in the order in which they ended.
+    """A group of branches finished. ``order`` lists their indexes in the order in which they ended.
 
-    Of a race the first is the winner. Results are never here: replay makes them again.
+    In a race, the first is the winner. Results are not recorded, because a replay recomputes them.
     """
 
     path: str
@@ -193,11 +193,10 @@ class BranchesClosed(NamedTuple):
 
 
 class ChildRequested(NamedTuple):
-    """A child run was asked for; its group hears of it from the outbox of this one.
+    """The workflow requested a child run. The request reaches the child's group through the outbox.
 
-    ``version`` 0 is the newest one there. ``input`` is a map by name or a list by position.
-    ``close`` says what happens to it when this run ends: `CLOSINGS`. The run does not wait for the
-    end of a ``detached`` one.
+    ``version`` 0 means the newest. ``input`` is a map (by name) or a list (positional). ``close``, one of
+    `CLOSINGS`, says what happens to the child when this run ends. The run does not wait for a ``detached`` child.
     """
 
     path: str
@@ -210,7 +209,7 @@ class ChildRequested(NamedTuple):
 
 
 class ChildAbandoned(NamedTuple):
-    """The branch that waited for a child was cancelled: the child is closed by its policy."""
+    """The branch that waited for a child was cancelled, so the child's close policy applies."""
 
     path: str
 
@@ -224,10 +223,10 @@ class ChildEnded(NamedTuple):
 
 
 class CallbackOpened(NamedTuple):
-    """A token was made; its holder can complete this step.
+    """A callback token was created, whose holder can complete this step.
 
-    It fails with ``Timeout`` at ``due``, and with ``HeartbeatTimeout`` after ``beat`` milliseconds
-    of silence; 0 is no limit.
+    The step fails with ``Timeout`` at ``due``, and with ``HeartbeatTimeout`` after ``beat`` milliseconds without
+    a heartbeat. For both, 0 means no limit.
     """
 
     path: str
@@ -237,7 +236,7 @@ class CallbackOpened(NamedTuple):
 
 
 class CallbackEnded(NamedTuple):
-    """The holder of the token completed the step, or its time is up."""
+    """The token's holder completed the step, or the step timed out."""
 
     path: str
     ok: bool
@@ -245,49 +244,49 @@ class CallbackEnded(NamedTuple):
 
 
 class CancelRequested(NamedTuple):
-    """The run was asked to stop: it meets a failure `Cancelled` at its next effect."""
+    """Cancellation was requested: `Cancelled` is raised in the workflow at its next effect."""
 
     reason: str
 
 
 class HistoryFull(NamedTuple):
-    """The history has reached its bound: the code meets ``HistoryTooLong`` where it waits next."""
+    """The history reached its limit: ``HistoryTooLong`` is raised in the workflow where it next waits."""
 
 
 class Paused(NamedTuple):
-    """The owner begins nothing more until `Resumed`."""
+    """The run was paused: its owner starts no new steps until `Resumed`."""
 
     reason: str
 
 
 class Resumed(NamedTuple):
-    """The owner goes on."""
+    """The run was resumed."""
 
 
 class StepSkipped(NamedTuple):
-    """A compensation is not to be tried any more: the code goes on as if it were done."""
+    """A compensation was skipped: the workflow continues as if it had succeeded."""
 
     path: str
     reason: str
 
 
 class CompensationsRetried(NamedTuple):
-    """The run had ended, and takes back now what it could not take back before."""
+    """An ended run was retried, and now repeats the compensations that had failed."""
 
 
 class LimitsRenewed(NamedTuple):
-    """The run was retried or forked: the deadlines and timeouts of its open steps start again."""
+    """The run was retried or forked: the deadlines and timeouts of its open steps restart."""
 
 
 class AttemptClaimed(NamedTuple):
-    """An attempt of an activity that may be attempted once only is about to begin."""
+    """An attempt of an ``at_most_once`` activity, or the first attempt of a queued one, is about to start."""
 
     path: str
     attempt: int
 
 
 class ValueRecorded(NamedTuple):
-    """The owner looked at its clock or rolled its dice; ``kind`` is one of `NOTES`."""
+    """The owner supplied the current time or a random value. ``kind`` is one of `NOTES`."""
 
     path: str
     kind: str
@@ -295,9 +294,9 @@ class ValueRecorded(NamedTuple):
 
 
 class UpdateAnswered(NamedTuple):
-    """A request was taken and answered: ``answer`` is a `Failure` if it was refused.
+    """An update was handled. ``answer`` is the response, or a `Failure` if the update was rejected.
 
-    A refused one leaves the code where it was.
+    After a rejection, the workflow keeps waiting.
     """
 
     path: str
@@ -308,9 +307,9 @@ class UpdateAnswered(NamedTuple):
 
 
 class ContinuedAsNew(NamedTuple):
-    """The run begins again with another input; this is the last event of its generation.
+    """The run continues as new with another input. This is the last event of its generation.
 
-    ``newest``: with the version that new runs take.
+    With ``newest``, the next generation uses the same version as new runs.
     """
 
     input: Value
@@ -325,10 +324,10 @@ class RunEnded(NamedTuple):
 
 
 CLOSINGS: Final = ("abandon", "cancel", "terminate")
-"""What may happen to a child when its parent ends."""
+"""The close policies: what happens to a child when its parent ends."""
 
 NOTES: Final = ("now", "random", "uuid")
-"""What may be noted: an instant, an int of 64 bit from 0, a text."""
+"""The kinds of `ValueRecorded`: a timestamp, a non-negative 64-bit integer, and a string."""
 
 Yielded: TypeAlias = (
     CellSet
@@ -398,7 +397,7 @@ _TAGS: Final[dict[type[Event], str]] = {
     ContinuedAsNew: "again",
     RunEnded: "end",
 }
-"""What each kind is called in stored bytes. A tag is never changed and never used again."""
+"""The stored tag of each event class. A tag is never changed or reused."""
 
 _KINDS: Final = {tag: cast("Callable[..., Event]", kind) for kind, tag in _TAGS.items()}
 _FIELDS: Final = {tag: kind._fields for kind, tag in _TAGS.items()}
@@ -408,14 +407,14 @@ _NAMES: Final = {kind: ("kind", *kind._fields) for kind in _TAGS}
 
 
 EVENT_BYTES_MAX: Final = VALUE_BYTES_MAX + 4096
-"""A value of the largest size, with room for the path and the call beside it."""
+"""The maximum size of an event: the largest value, plus space for the path and the call."""
 
 
 def encode(event: Event, *, floats: bool = False) -> bytes:
-    """Return the canonical bytes of ``event``; refuses what `raftoral.codec.pack` refuses.
+    """Return the canonical bytes of ``event``. Raises for anything that `raftoral.codec.pack` rejects.
 
-    Fields at the end that have their defaults are left out. So a kind that gets another field with a
-    default still has the bytes that it had before, and a replay can compare them.
+    Trailing fields with default values are omitted. Adding a field with a default therefore leaves existing
+    events' bytes unchanged, and a replay can still compare them.
     """
     kind = type(event)
     fields = [_TAGS[kind], *trimmed(event)]
@@ -423,7 +422,7 @@ def encode(event: Event, *, floats: bool = False) -> bytes:
 
 
 def encode_result(path: str, call: bytes, value: bytes, attempts: int) -> bytes | None:
-    """Return `encode` of an `ActivityEnded` whose result is packed already; None if that is too large."""
+    """Encode a successful `ActivityEnded` whose result is already packed; None if the event is too large."""
     data = pack_record((_TAGS[ActivityEnded], path, call, True, Packed(value), attempts))
     return data if len(data) <= EVENT_BYTES_MAX else None
 
@@ -435,9 +434,9 @@ _read_result: Final = record_reader(
 
 
 def split_result(data: bytes) -> tuple[str, bytes, bytes, int] | None:
-    """Return the arguments for which `encode_result` writes ``data``; None if there are none.
+    """Reverse `encode_result`: return its arguments, or None if it would not have produced ``data``.
 
-    The value is not checked.
+    The value is not validated.
     """
     if not data.startswith(_RESULT_HEAD):
         return None
@@ -449,7 +448,7 @@ def split_result(data: bytes) -> tuple[str, bytes, bytes, int] | None:
 
 
 def named(event: Event) -> str:
-    """Return how `raftoral.formats` calls a kind of event."""
+    """Return the name of an event's class in `raftoral.formats.NEEDS`."""
     return f"event:{_TAGS[type(event)]}"
 
 
@@ -459,9 +458,9 @@ def is_kind(data: bytes, kind: type[Event]) -> bool:
 
 
 def chained(chain: bytes, events: Iterable[bytes]) -> bytes:
-    """Return the digest of a history that ``events`` extend; ``chain`` is that before, or empty.
+    """Extend ``chain``, the digest of a history (empty at its start), by ``events``.
 
-    Two histories of one length have the same digest only if they are the same.
+    Two histories of the same length have the same digest only if they are identical.
     """
     for data in events:
         chain = blake2b(chain + data, digest_size=CHAIN_BYTES).digest()
@@ -472,11 +471,10 @@ _TOKEN: Final = re.compile(rb"(rcb9[a-z2-7]+9)[a-z2-7]{26}")
 
 
 def without_secrets(data: bytes) -> bytes:
-    """Return packed bytes with ``aaa...`` for the secret of each callback's token in them.
+    """Return packed bytes with the secret of each callback token replaced by ``aaa...``.
 
-    What leaves the cluster goes through here: a caller that may only read a run cannot complete its
-    steps. The run's code meets the same text in each place, and so repeats the history all the
-    same.
+    Everything that leaves the cluster passes through here, so that a caller with read-only access cannot complete
+    a run's steps. A token is masked the same way wherever it occurs, so the masked history still replays.
     """
     return _TOKEN.sub(rb"\1" + b"a" * 26, data) if b"rcb9" in data else data
 
@@ -487,7 +485,7 @@ def is_log(data: bytes) -> bool:
 
 
 def too_long() -> Failure:
-    """Return the failure of a history that has reached its bound."""
+    """Return the failure for a history that has reached its limit."""
     message = (
         f"the history has reached its bound of {HISTORY_EVENTS_MAX:,} events or "
         f"{HISTORY_BYTES_MAX:,} bytes; begin anew with what is needed (`ContinueAsNew`, `restart "
@@ -502,10 +500,10 @@ def is_child(data: bytes) -> bool:
 
 
 def is_beside(data: bytes) -> bool:
-    """Return whether canonical bytes hold an event that stands beside the history, not in it.
+    """Return whether canonical bytes hold an event that is stored outside the history.
 
-    These are heartbeats, and each failure of a step after the tenth whose number is not a power of
-    two: so a step can be attempted ten thousand times. One that names parts to do again stands in it.
+    These are heartbeats, and a step's failures after the tenth whose number is not a power of two. This lets a
+    step be attempted ten thousand times. A failure that names parts to repeat is always stored in the history.
     """
     if not data.startswith(_PERHAPS_BESIDE, 1):
         return False
@@ -522,12 +520,12 @@ def is_beside(data: bytes) -> bool:
 
 
 def in_history(events: Iterable[bytes]) -> list[bytes]:
-    """Return the events without those that stand beside the history."""
+    """Return the events that belong in the history, dropping those for which `is_beside` is true."""
     return [*filterfalse(is_beside, events)]
 
 
 def decode(data: bytes) -> Event:
-    """Return the event of bytes that `take` has taken before; `CorruptionError` for damage."""
+    """Decode an event that `take` has already validated; raise `CorruptionError` if it is damaged."""
     return _event(unpack_trusted(data), data)
 
 
@@ -542,14 +540,14 @@ def _event(fields: Any, data: bytes) -> Event:
 _TAKEN_MAX: Final = 256
 _TAKEN_BYTES_MAX: Final = 1_024
 _taken: Final[dict[bytes, Event]] = {}
-"""Results of activities that `take` has decoded for a machine, which does not keep them.
+"""A cache of the activity results that `take` decoded for a state machine, which does not keep them.
 
-The owner replays each right afterwards. An entry goes to one replay only, so no two share an object.
+The owner replays each event right afterwards. The replay pops the entry, so no two replays share an object.
 """
 
 
 def decode_for_replay(data: bytes) -> Event:
-    """Return `decode`, but without the value of a `Remembered`: only an attempt needs that."""
+    """Like `decode`, but skip the value of a `Remembered`, which only an attempt needs."""
     if len(data) <= _TAKEN_BYTES_MAX and (event := _taken.pop(data, None)) is not None:
         return event
     if data.startswith(_HEADS[Remembered], 1):
@@ -559,11 +557,11 @@ def decode_for_replay(data: bytes) -> Event:
 
 
 PARTS_TO_REDO: Final = "raftoral.redo"
-"""The name under which a failure's details keep the parts that the next attempt does again."""
+"""The key in a failure's details that lists the parts for the next attempt to repeat."""
 
 
 def parts_to_redo(failure: Value) -> list[str]:
-    """Return the parts of a step that its next attempt does again, because of this stored failure."""
+    """Return the parts that a stored failure marks for the step's next attempt to repeat."""
     match failure:
         case [_, _, dict(details), *_]:
             parts = details.get(PARTS_TO_REDO, [])
@@ -573,26 +571,26 @@ def parts_to_redo(failure: Value) -> list[str]:
 
 
 SEALED_FAILURE: Final = "raftoral.sealed"
-"""The name under which the details of an encrypted failure keep the whole of it."""
+"""The key in an encrypted failure's details that holds the complete failure."""
 
 
 def sealed_in(value: object) -> Sealed | None:
-    """Return what a codec has made of a stored value or failure; None if it is plain."""
+    """Return the encrypted form inside a stored value or failure; None if it is not encrypted."""
     if type(value) is list and len(value) == 3 and type(value[2]) is dict:
         value = value[2].get(SEALED_FAILURE)
     return value if type(value) is Sealed else None
 
 
 def is_inside(part: str, others: Iterable[str]) -> bool:
-    """Return whether a part is one of ``others``, or a part of one of them."""
+    """Return whether a part is one of ``others``, or is nested in one of them."""
     return any(part == other or part.startswith(f"{other}/") for other in others)
 
 
 def take(data: bytes) -> Event:
-    """Return the event of bytes from outside; `CorruptionError` unless `encode` would write them.
+    """Decode and validate untrusted bytes; raise `CorruptionError` unless `encode` could have produced them.
 
-    Its fields are checked too, since a replay, which reads only what a group has taken, trusts them.
-    Raises `ReleaseTooOld` for an event that has a tag or a field more than this release knows.
+    The fields are validated too, because a replay trusts every event that a group has accepted. Raises
+    `ReleaseTooOld` for a tag or an extra field that this release does not know.
     """
     if (parts := split_result(data)) is not None:
         path, call, value, attempts = parts
@@ -614,7 +612,7 @@ def take(data: bytes) -> Event:
 
 
 def check(event: Event) -> None:
-    """Refuse an event whose fields are not what they must be, with `CorruptionError`."""
+    """Raise `CorruptionError` if an event's fields are invalid."""
     if not _fits(event) and not _fits_sealed(event):
         raise CorruptionError(
             f"the fields of this {type(event).__name__} are not what they must be"

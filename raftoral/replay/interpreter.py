@@ -1,17 +1,20 @@
-"""Runs a workflow's generators beside its history: replay is "run again, feed the recorded answers".
+"""Replay a workflow: run its generators again, and feed them the answers recorded in its history.
 
-Owns `Replay`, one run's branches and where they stand. It performs no action: it gives the owner's
-work as data (`outbox`: events that the code yielded and the history lacks; `waits`: what is to be
-answered).
+`Replay` tracks one run's branches and their positions. It performs no I/O. It exposes the owner's work as data:
+`outbox` holds events that the code has yielded and the history lacks, and `waits` holds what the code is waiting
+for.
 
-The rules it keeps: each event is compared with what the code yields *before* it answers; answers
-are decoded from committed bytes, on the owner too; what follows from the events before it (a
-checkpoint, a log line, the end) is put in the outbox and not waited for, so a step costs one commit.
-A history is compared branch by branch; which branch went first is decided by the log alone.
+Invariants:
 
-Two traps. Closing a parked generator runs its `finally` blocks, so a generator is only ever closed
-in `Replay.close`, and an effect yielded while closing is ignored. An exception of a workflow is
-kept as data (name, message, declared fields), never as an object.
+- Each event is compared with what the code yields *before* its value is passed to the code.
+- Answers are always decoded from committed bytes, even on the owner.
+- The code does not wait for events that follow from earlier ones (a checkpoint, a log line, the end). They go to
+  the outbox, so that a step costs one commit.
+- A history is compared branch by branch. Only the log decides how branches interleave.
+
+Two pitfalls. Closing a suspended generator runs its `finally` blocks, so a workflow's generators are closed only
+in `Replay.close`, and effects yielded while closing are ignored. A workflow's exception is kept as data (name,
+message, declared fields), never as an object.
 """
 
 from __future__ import annotations
@@ -100,24 +103,28 @@ if TYPE_CHECKING:
 __all__ = ["Begin", "Body", "Outcome", "Replay", "advance"]
 
 CLOSING_YIELDS_MAX: Final = 100
-"""How many effects of `finally` blocks are ignored before a closed generator is left alone."""
+"""How many effects from `finally` blocks are ignored before the attempt to close a generator is abandoned."""
 
 
 class Replay(Scheduler):
-    """One run's branches and their place in the history.
+    """The replay of one run: its branches and their position in the history.
 
-    Feed it every committed event in order. After each, `outbox` holds the events (as bytes) that
-    the code has yielded and the history does not have yet, `waits` what must be answered, by path,
-    and `ended` says whether the workflow has finished (its `RunEnded` or `ContinuedAsNew` is then
-    the last of the outbox or settled; `restarting` says which). `changed` collects the paths of
-    `waits` that are new, changed or gone, for an owner that clears it. `committed` has the
-    `CellSet` that each cell was last recorded by.
+    Feed it every committed event in order. After each event:
 
-    With ``lockstep`` the code never runs ahead of the history: a branch stands at each yielded
-    event until it is fed, and a cell holds its value from then on. So a debugger sees every
-    statement; a node does not wait. ``observe`` gets the path of each branch and what becomes of
-    it: ``begun``, ``done``, ``failed`` or ``cancelled``. ``known`` is the history that will be fed, as
-    far as it is at hand: a fork or a retry keeps children under ids of another run or generation.
+    - `outbox` holds the encoded events that the code has yielded and the history does not have yet.
+    - `waits` holds what the code is waiting for, by path.
+    - `changed` collects the paths in `waits` that were added, changed or removed. The owner clears it.
+    - `ended` says whether the workflow has finished. Its final event is then last in the outbox, or already
+      settled. `restarting` is true if that event is `ContinuedAsNew` rather than `RunEnded`.
+    - `committed` holds the last committed `CellSet` of each checkpoint.
+
+    With ``lockstep``, the code never runs ahead of the history: a branch stops at each event that it yields until
+    that event is fed, and only then does a checkpoint take its value. This lets a debugger see every statement;
+    nodes do not use it.
+
+    ``observe`` is called with a branch's path and its new state: ``begun``, ``done``, ``failed`` or
+    ``cancelled``. ``known`` is as much of the history to be fed as is available. It supplies the ids of children,
+    which after a fork or a retry can belong to another run or generation.
     """
 
     def __init__(
@@ -132,55 +139,55 @@ class Replay(Scheduler):
         super().__init__(run_id, lockstep=lockstep, observe=observe)
         self._begin_body = begin
         self.pauses: list[Position] = []
-        """Where the run was paused and resumed, alternately."""
+        """The positions at which the run was paused and resumed, alternating."""
         for data in filter(is_child, known):
             asked = decode(data)
             assert isinstance(asked, ChildRequested)
             self._children[asked.path] = asked.id
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- inspection
     @property
     def position(self) -> Position:
-        """How many events of the history were fed."""
+        """The number of history events fed so far."""
         return self._ahead.position
 
     @property
     def outbox(self) -> list[bytes]:
-        """The events that the code yielded and the history lacks, the oldest first."""
+        """The events that the code has yielded and the history lacks, oldest first."""
         return self._ahead.events()
 
     @property
     def yielded(self) -> int:
-        """How many events `outbox` holds."""
+        """The number of events in `outbox`."""
         return len(self._ahead.entries)
 
     @property
     def waiting(self) -> Wait | None:
-        """The oldest thing that the run waits for; None while nothing is asked."""
+        """The run's oldest wait; None if it waits for nothing."""
         return next(iter(self.waits.values()), None)
 
     @property
     def oldest_yielded(self) -> tuple[bytes, str] | None:
-        """The first of `outbox`, and the line that the code yielded it at."""
+        """The first event in `outbox`, and the source line that yielded it."""
         return self._ahead.oldest(None)
 
     def repeats(self, recorded: bytes) -> bool:
-        """Return whether the first of `outbox` is that recorded event."""
+        """Return whether the first event in `outbox` matches a recorded event."""
         return self._ahead.repeats(None, recorded, self.rules)
 
     def line_of(self, path: str) -> str:
-        """Return ``file:line`` where the branch that waits at ``path`` stands; "" if unknown."""
+        """Return the ``file:line`` of the branch that waits at ``path``; "" if unknown."""
         return self.where(self._owners.get(path))
 
     def asked_at(self, path: str) -> tuple[int, Position]:
-        """Return the line at which a step is waited for (0 if unknown), and the event since which it is."""
+        """Return the line at which the code waits for a step (0 if unknown), and the position since which it has."""
         line, branch = self.line_of(path).rpartition(":")[2], self._owners.get(path, self.root)
         return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
 
     def compensations(self) -> dict[str, bytes]:
-        """Return how each step would be taken back if the run was cancelled now, by path.
+        """Return the packed call that would compensate each step if the run were cancelled now, by path.
 
-        Empty for a step that may or may not have worked.
+        The call is empty for a step whose outcome is unknown.
         """
         found, seen = {}, set[int]()
         for branch in {*self._owners.values()}:
@@ -198,22 +205,22 @@ class Replay(Scheduler):
 
     # -------------------------------------------------------------- committed events
     def feed(self, data: bytes) -> None:
-        """Take one committed event; see `feed_all`."""
+        """Process one committed event; see `feed_all`."""
         self.feed_all((data,))
 
     def feed_all(self, history: Iterable[bytes]) -> None:
-        """Take many committed events, in order.
+        """Process committed events in order.
 
-        Raises `NonDeterminismError` if the code yields something else, with the line that yielded
-        it; the replay is then of no use any more and the caller closes it.
+        Raises `NonDeterminismError`, with the source line, if the code yields something different. The replay is
+        then unusable, and the caller must close it.
         """
-        # What the code yields is compared where it is yielded, as long as there is a record of it.
+        # While recorded events remain, `stream` lets each yielded event be compared as soon as it is yielded.
         for data in history if self._lockstep else self._ahead.stream(history):
             event = decode_for_replay(data)
             self._handlers[type(event)](self, event, data)
 
     def _on_yielded(self, event: Event, data: bytes) -> None:
-        """Compare an event with the oldest one that the branch of its path has run ahead by."""
+        """Match a recorded event against the oldest unconfirmed event of the branch that owns its path."""
         path: str = getattr(event, "path", "")
         branch = self._owners.get(path) if path else self.root
         if branch is None or not self._ahead.confirm(branch, data, self.rules):
@@ -227,7 +234,7 @@ class Replay(Scheduler):
         if event.status != "terminated":
             self._on_yielded(event, data)
             return
-        # The group itself ended the run: no code asked for it.
+        # The group ended the run, so the code yielded no matching event.
         self._ahead.passed(data)
         self._ahead.clear()
         self._over()
@@ -260,7 +267,7 @@ class Replay(Scheduler):
         self._pump()
 
     def _on_full(self, _event: HistoryFull, data: bytes) -> None:
-        """Have the code meet ``HistoryTooLong`` where it waits, unless it is through."""
+        """Raise ``HistoryTooLong`` in the code where it waits, unless it has finished."""
         self._ahead.passed(data)
         self.run_ahead()
         if not self.ended:
@@ -268,7 +275,7 @@ class Replay(Scheduler):
             self._pump()
 
     def _on_skipped(self, event: StepSkipped, data: bytes) -> None:
-        """Go on as if a step were taken back."""
+        """Continue as if a step had been compensated."""
         self._ahead.passed(data)
         self.run_ahead()
         path = event.path.removeprefix(UNDO)
@@ -285,7 +292,7 @@ class Replay(Scheduler):
         self._pump()
 
     def _on_undo_retried(self, event: CompensationsRetried, data: bytes) -> None:
-        """Take back what could not be taken back before the code came to its end."""
+        """Restart the compensations that had failed when the code ended."""
         self.run_ahead()
         if not (self.ended and self._not_undone):
             raise self._divergence(event, self.root)
@@ -299,7 +306,7 @@ class Replay(Scheduler):
         self._pump()
 
     def _on_renewed(self, _event: LimitsRenewed, data: bytes) -> None:
-        """Have the owner start the timers of time limits again. Sleeps keep their ends."""
+        """Clear the due times of time limits, so that the owner restarts their timers. Plain sleeps are unaffected."""
         self._ahead.passed(data)
         steps_in = Counter(path.rpartition("/")[0] for path in self._paths)
         for path, wait in self.waits.items():
@@ -315,19 +322,19 @@ class Replay(Scheduler):
             self.changed[path] = None
 
     def _on_pause(self, event: Event, data: bytes) -> None:
-        # Pausing keeps the owner from acting, which is not the code's business.
+        # A pause restrains only the owner; the code does not notice it.
         self._ahead.passed(data)
         if isinstance(event, Resumed) == len(self.pauses) % 2:
             self.pauses.append(Position(self.position - 1))
 
     def _on_arrival(self, event: ChildEnded | CallbackEnded, data: bytes) -> None:
-        """A child ended, or a callback was completed: the branches that wait for it go on."""
+        """Resume the branches that wait for a child that has ended or a callback that was completed."""
         path = event.path
         self._ahead.passed(data)
         if path in self._dropped:
             return
         if self._left.pop(path, None) is not None and self.ended:
-            self._arrived[path] = event  # The code is through, and its end is not settled yet.
+            self._arrived[path] = event  # The code has finished, but its end is not settled yet.
             return
         wait = self.waits.get(path)
         if not isinstance(wait, ChildWait | CallbackWait):
@@ -336,7 +343,7 @@ class Replay(Scheduler):
         self._drop(path)
         self._arrived[path] = event
         if isinstance(wait, CallbackWait):
-            # Perhaps no branch waits for it yet, or any more.
+            # A callback can have any number of waiting branches, including none.
             callers, kind = self._callers.pop(path, {}), wait.kind
         else:
             callers, kind = (
@@ -353,7 +360,7 @@ class Replay(Scheduler):
         self._pump()
 
     def _on_attempt(self, event: AttemptFailed | HeartbeatNoted, data: bytes) -> None:
-        """Note how a step goes on that is being attempted; what is beside the history takes no place."""
+        """Record an attempt's progress. Events stored outside the history do not advance the position."""
         if not is_beside(data):
             self._on_answer(event, data)
         elif isinstance(wait := self.waits.get(event.path), ComputeWait):
@@ -361,11 +368,11 @@ class Replay(Scheduler):
             self.changed[event.path] = None
 
     def _on_answer(self, event: Any, data: bytes) -> None:
-        """Compare an answer with what the branch of its path waits for, and hand it on."""
+        """Check an answer against the wait at its path, and pass it to the waiting branch."""
         path = event.path
         wait = self.waits.get(path)
         if wait is None and path in self._dropped:
-            self._ahead.passed(data)  # It was under way when its branch was cancelled.
+            self._ahead.passed(data)  # The step was in flight when its branch was cancelled.
             return
         branch = self._owners.get(path)
         if wait is None or branch is None or branch.outbox:
@@ -374,7 +381,7 @@ class Replay(Scheduler):
             raise self._divergence(event, branch)
         self._ahead.passed(data)
         if branch.caller is not None:
-            self.run_ahead()  # It goes on beside its caller, as what arrives does.
+            self.run_ahead()  # A compensation runs concurrently with its caller, so treat it like an arrival.
         if type(event) is not ActivityEnded and self._only_noted(event, wait):
             self.changed[path] = None
             if isinstance(event, AttemptFailed) and event.attempt - event.lost >= PATIENCE:
@@ -388,7 +395,7 @@ class Replay(Scheduler):
         self._pump()
 
     def _lose_patience(self, branch: Branch) -> None:
-        """Let older compensations go on, if this branch takes back a step for one that waits."""
+        """Resume the caller that waits for this failing compensation, so that older compensations can start."""
         caller = branch.caller
         if not self.rules.compensates_concurrently:
             return
@@ -397,7 +404,7 @@ class Replay(Scheduler):
             self._pump()
 
     def _fits(self, event: Any, wait: Wait) -> bool:
-        """Return whether this kind of answer belongs to what is waited for."""
+        """Return whether an answer matches the wait."""
         if type(event) is ActivityEnded and type(wait) is ComputeWait:
             call = event.call
             return call == wait.call or is_same_call(wait.effect, wait.call, call, self.rules)
@@ -418,7 +425,7 @@ class Replay(Scheduler):
                 return False
 
     def _only_noted(self, event: Any, wait: Wait) -> bool:
-        """Note what brings the answer nearer without being it; return whether the event is that."""
+        """Apply an event that updates a wait without resolving it; return False for any other event."""
         match event, wait:
             case AttemptFailed(), ComputeWait():
                 wait.attempt, wait.not_before = event.attempt + 1, event.next_at
@@ -434,7 +441,7 @@ class Replay(Scheduler):
                 wait.parts[event.part] = Position(self.position - 1)
                 if not is_inside(
                     event.part, wait.redo
-                ):  # Else a part could be done again for ever.
+                ):  # Otherwise a part could be repeated forever.
                     wait.forgiven = event.failures
             case HeartbeatNoted(), ComputeWait():
                 wait.last_heartbeat = event.details
@@ -443,7 +450,7 @@ class Replay(Scheduler):
             case TimerStarted(), ComputeWait() | TimerWait() | SignalWait():
                 wait.due = event.due
             case UpdateAnswered(ok=False), _:
-                pass  # Refused: the code waits for another one.
+                pass  # Rejected: the code waits for another update.
             case _:
                 return False
         return True
@@ -479,7 +486,7 @@ class Replay(Scheduler):
                 self._throw(branch, failure)
             return
         if event.value is None and self.rules.marks_done and is_compensation(wait):
-            self._resume(branch, None)  # Also in place of a result that could not be stored.
+            self._resume(branch, None)  # None may also replace a result that could not be stored.
             return
         function = wait.effect.call.function
         try:
@@ -497,7 +504,7 @@ class Replay(Scheduler):
                 self._throw(branch, error)
                 return
         if doubts and wait.cancelling and branch.cancel_due is not None and _loses(branch):
-            # Its result is dropped, so what it did is taken back even if it asks for nothing more.
+            # The branch lost a race, so compensate this step even if the branch yields nothing more.
             due, branch.cancel_due = branch.cancel_due, None
             self._throw(branch, due)
             return
@@ -505,7 +512,7 @@ class Replay(Scheduler):
 
     # -------------------------------------------------------------- divergence
     def _divergence(self, event: Event, branch: Branch | None) -> NonDeterminismError:
-        """Return the report that the history has ``event`` where the code yields something else."""
+        """Return the error for a history that has ``event`` where the code yields something else."""
         if branch is not None and branch.generator is None:
             branch = None
         ahead = self._ahead.oldest(branch) or self._ahead.oldest(None)
@@ -524,14 +531,14 @@ class Replay(Scheduler):
             return "nothing before `RunStarted`"
         return "nothing more: the run has ended"
 
-    # -------------------------------------------------------------- leaving
+    # -------------------------------------------------------------- closing
     def close(self) -> None:
-        """Drop the generators, running their `finally` blocks; what they yield is ignored."""
+        """Close the generators, running their `finally` blocks. Effects that those yield are ignored."""
         if self.body is None:
             return
         self.body = None
         branches = [self.root, *self._undoing.values()]
-        for branch in branches:  # It grows meanwhile: the inner ones are closed first.
+        for branch in branches:  # The list grows during iteration; inner branches are closed first.
             if branch.join is None or not branch.ended:
                 branches += getattr(branch.blocked, "branches", {}).values()
         for branch in reversed(branches):
@@ -571,7 +578,7 @@ class Replay(Scheduler):
 
 
 def _loses(branch: Branch) -> bool:
-    """Return whether a cancelled branch is one of a race."""
+    """Return whether a branch belongs to a race."""
     return branch.join is not None and branch.join.plan.mode == RACE
 
 
@@ -587,25 +594,25 @@ def _close(generator: Any) -> None:
         innermost = _innermost(generator)
         if innermost is None:
             return
-        # Python calls an effect that is yielded here a RuntimeError and stays there. Closed from
-        # outside, a generator would let go of one that does, for the collector to run on some day.
+        # If a `finally` block yields here, Python raises RuntimeError and the generator stays suspended. Closing
+        # an outer generator would leave such an inner one for the garbage collector to run at some later time.
         with suppress(Exception, SystemExit, Cancelled):
             innermost.close()
         ignored += getgeneratorstate(innermost) == "GEN_SUSPENDED"
 
 
 def _innermost(generator: Any) -> Any:
-    """Return the generator that ``generator`` really stands in, through each `yield from`."""
+    """Return the innermost suspended generator of a `yield from` chain; None if none is suspended."""
     found = None
     while isgenerator(generator) and getgeneratorstate(generator) == "GEN_SUSPENDED":
         found, generator = generator, generator.gi_yieldfrom
     return found
 
 
-# ------------------------------------------------------------------ the walk in one call
+# ------------------------------------------------------------------ a whole replay in one call
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Where a replay ended: waiting for ``waits``, or over with ``ended``; ``yielded`` is ahead."""
+    """The state after a replay: its open ``waits``, its end if any, and the events ``yielded`` beyond the history."""
 
     waits: tuple[Wait, ...]
     ended: RunEnded | None
@@ -613,14 +620,14 @@ class Outcome:
 
     @property
     def waiting(self) -> Wait | None:
-        """The oldest thing that the run waits for."""
+        """The run's oldest wait, or None."""
         return self.waits[0] if self.waits else None
 
 
 def advance(run_id: RunId, begin: Begin, history: Iterable[bytes]) -> Outcome:
-    """Replay ``history`` and return where the code stands then.
+    """Replay ``history`` and return the resulting state of the code.
 
-    A pure function of its arguments. Raises `NonDeterminismError` where they do not fit.
+    A pure function of its arguments. Raises `NonDeterminismError` if the code diverges from the history.
     """
     events = list(history)
     replay = Replay(run_id, begin, known=events)
@@ -637,7 +644,7 @@ def advance(run_id: RunId, begin: Begin, history: Iterable[bytes]) -> Outcome:
 
 
 def undone_otherwise(old: Replay, new: Replay) -> str:
-    """Return which completed step other code would undo in another way, or not at all; empty for none."""
+    """Describe a completed step that the new code would compensate differently or not at all; empty if none."""
     now = new.compensations()
     for path, call in old.compensations().items():
         if path not in now or bare(now[path]) != bare(call):

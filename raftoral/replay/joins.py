@@ -1,8 +1,8 @@
-"""Branches of one run, and the rule of each kind of group for when it is over.
+"""The branches of a run, and the rules that decide when a group of branches has finished.
 
-Pure bookkeeping: nothing here advances a generator. The interpreter reports how a branch ended, and
-a `Join` answers whether the others are to be stopped and what the group results in. The order in
-which branches end is the order of the log, so every replica decides equally.
+This is only bookkeeping: nothing here advances a generator. The interpreter reports how each branch ended, and a
+`Join` decides whether to stop the others and what the group returns. Branches end in log order, so every replica
+reaches the same decision.
 """
 
 from __future__ import annotations
@@ -43,13 +43,17 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """One generator of a run and where it stands.
+    """One generator of a run, and its scheduling state.
 
-    ``depth`` counts the groups that it is inside of. ``outbox`` holds the numbers of what it yielded and the history lacks; ``blocked`` is what it
-    waits for; ``held`` what it does once its outbox is committed, in lockstep, and ``unset`` the cell that gets
-    its value then. ``cancelling`` says
-    that it was asked to stop, ``cancel_due`` that `Cancelled` meets it at its next effect. One that
-    ``takes_back`` a step does so for ``caller``. Its code runs in ``variables``, a context of its own.
+    - ``depth``: the number of groups that enclose it.
+    - ``outbox``: the sequence numbers of the events that it has yielded and the history lacks.
+    - ``blocked``: what it waits for.
+    - ``held``, ``unset``: in lockstep, the continuation to run once its outbox is committed, and the checkpoint
+      and value to assign then.
+    - ``cancelling``: its cancellation was requested.
+    - ``cancel_due``: the exception to raise at its next blocking effect.
+    - ``takes_back``, ``caller``: the compensation that it runs, and the branch that requested it.
+    - ``variables``: the `contextvars` context in which its code runs.
     """
 
     scopes: Scopes
@@ -72,7 +76,7 @@ class Branch:
 
 
 def check_size(plan: Plan, rules: Rules) -> None:
-    """Refuse a group with too many branches in all; how many run at once is checked for the whole run."""
+    """Raise if a group has too many branches in total. Concurrency is limited separately, per run."""
     size = len(plan.makers)
     if size > BRANCHES_MAX and not rules.long_fan_outs:
         raise UsageError(
@@ -87,7 +91,7 @@ def check_size(plan: Plan, rules: Rules) -> None:
 
 
 class Join:
-    """A group of branches under way: what its parent branch is blocked on."""
+    """A running group of branches, on which its parent branch is blocked."""
 
     __slots__ = (
         "begun", "branches", "closed", "done", "error", "merges", "order", "outcomes", "parent", "path", "plan",
@@ -95,7 +99,7 @@ class Join:
     )  # fmt: skip
 
     def __init__(self, plan: Plan, path: str, parent: Branch, *, merges: bool = True) -> None:
-        """``merges``: failed compensations of several branches are one error; else the first counts."""
+        """With ``merges``, the failed compensations of several branches become one error; otherwise the first wins."""
         self.plan = plan
         self.merges = merges
         self.path = path
@@ -114,33 +118,33 @@ class Join:
 
     @property
     def size(self) -> int:
-        """How many branches the group has, begun or not."""
+        """The total number of branches, whether started or not."""
         return len(self.plan.makers)
 
     @property
     def over(self) -> bool:
-        """Return whether every branch that will ever begin has ended."""
+        """Return whether every branch that will ever start has ended."""
         return not self.running and (self.stopping or self.begun == self.size)
 
     def may_begin(self) -> bool:
-        """Return whether another branch begins now."""
+        """Return whether another branch can start now."""
         limit = self.plan.limit
         return (
             not self.stopping and self.begun < self.size and (limit is None or self.running < limit)
         )
 
     def name_of(self, index: int) -> str:
-        """Return what a branch is called: its name, its index, or the key of its item."""
+        """Return a branch's label: its name, its index, or the key of its item."""
         return self.plan.segments[index].strip("[]")
 
     def begin(self, branch: Branch) -> None:
-        """Note that a branch begins."""
+        """Record that a branch has started."""
         self.branches[branch.index] = branch
         self.begun += 1
         self.running += 1
 
     def ended(self, branch: Branch, value: Any, error: BaseException | None) -> bool:
-        """Note how a branch ended; return whether the others are to be stopped now."""
+        """Record how a branch ended; return whether the other branches must now be stopped."""
         index = branch.index
         del self.branches[index]
         self.running -= 1
@@ -158,7 +162,7 @@ class Join:
         return self.stopping
 
     def _decides(self, status: str, error: BaseException | None) -> bool:
-        """Return whether this end of a branch is the end of the group."""
+        """Return whether a branch that ended with ``status`` ends the whole group."""
         plan = self.plan
         if plan.mode == RACE:
             self.error = error
@@ -177,10 +181,10 @@ class Join:
         return False
 
     def result(self, cancelled: Cancelled | WorkflowFailed | None) -> Any:
-        """Return what the parent is answered with; raises what it is to be thrown instead.
+        """Return the group's result for the parent branch, or raise the exception to throw into that branch.
 
-        What a stopped branch could not take back comes first, so that it is not overlooked; then
-        that the parent itself was ``cancelled``.
+        A failed compensation in a stopped branch takes precedence, so that it is not overlooked. Next comes the
+        parent's own cancellation, ``cancelled``.
         """
         plan = self.plan
         error = self.error
@@ -207,5 +211,5 @@ class Join:
 
 
 def _undo_failed(error: BaseException | None) -> bool:
-    """Return whether a branch that was stopped could not take back what it had done."""
+    """Return whether an error reports a failed compensation."""
     return isinstance(error, WorkflowFailed) and error.name == "CompensationFailed"

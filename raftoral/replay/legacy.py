@@ -1,6 +1,6 @@
-"""Events as commit a8fbda7 stored them: named by their classes, and without times.
+"""Convert events from the encoding of commit a8fbda7, which tagged them by class name and stored no times.
 
-Only migration and the reader of old exports import this module.
+Only the migration and the reader of old exports import this module.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def _renamed(data: bytes, names: dict[bytes, bytes]) -> bytes:
 
 
 def upgraded(data: bytes) -> bytes:
-    """Return an event of a8fbda7 in the current encoding; `CorruptionError` if it is none."""
+    """Return an event of a8fbda7 in the current encoding; raise `CorruptionError` for other bytes."""
     return marked(_renamed(data, _FORWARD))
 
 
@@ -87,9 +87,9 @@ def original(data: bytes) -> bytes:
 
 
 def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:
-    """Return for each upgraded event the known time that is nearest to it in the history.
+    """Estimate a timestamp for each upgraded event: the nearest known time in the history.
 
-    Known are the start, the end (0 if there is none), each ``Now()`` and each timer that fired. No
+    The known times are the start, the end (0 if there is none), each ``Now()`` and each timer that fired. No
     event takes the time of a later timer, which may have waited for months. Times never decrease.
     """
     known = {0: 0}

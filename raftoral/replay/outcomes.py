@@ -1,7 +1,8 @@
-"""Whether an attempt that raised may have done its work.
+"""Decide whether an attempt that raised an exception may still have taken effect.
 
-Judged once, from the live exception, by the node that made the attempt. Replays read only the recorded verdict,
-so these tables may change in any release. Clients are known by package and class name; none is imported.
+The node that made the attempt decides this once, from the live exception. Replays read only the recorded verdict,
+so these tables may change in any release. Client libraries are recognized by package and class name, without
+importing them.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ UNKNOWN: Final = "unknown"
 """The request may have been carried out: its response was lost or late."""
 
 UNREACHED: Final = "unreached"
-"""The request was not looked at, so the error says nothing about earlier attempts."""
+"""The request was never processed, so the error says nothing about earlier attempts."""
 
 FAILED: Final = "failed"
-"""The work is not done."""
+"""The attempt did not take effect."""
 
 _ERRORS_MAX: Final = 1_000
 
@@ -41,7 +42,7 @@ def outcome_of(error: BaseException) -> str:
             stated = _stated(each)
             verdict = stated or _judged(each, connecting=connecting)
             inner = [] if stated else [*_inner(each)]
-        except Exception:  # noqa: S112  An exception whose attributes raise tells nothing.
+        except Exception:  # noqa: S112  Skip an exception whose attributes raise.
             continue
         if verdict == UNKNOWN:
             return UNKNOWN
@@ -53,7 +54,7 @@ def outcome_of(error: BaseException) -> str:
 
 
 def _stated(error: BaseException) -> str:
-    """Return the outcome that an exception states itself; empty if it states none."""
+    """Return the outcome that an exception declares explicitly; empty if it declares none."""
     details = getattr(error, "details", None)
     stated = details.get("outcome") if isinstance(details, dict) else None
     stated = stated or getattr(error, "outcome", None)
@@ -70,10 +71,10 @@ def _inner(error: BaseException) -> Iterator[BaseException]:
 
 
 def _judged(error: BaseException, *, connecting: bool) -> str:
-    """Return the verdict of an exception's nearest known class; empty if there is none.
+    """Return the verdict for an exception's nearest known class; empty if there is none.
 
-    Below a failure to connect, a socket's timeout or reset is part of ``connecting``. A client's own error there
-    belongs to an earlier request.
+    ``connecting`` means that the exception is wrapped in a failure to connect. A socket's timeout or reset is
+    then part of that failure, while a client library's own error belongs to an earlier request.
     """
     kinds = type(error).__mro__
     for kind in kinds:
@@ -88,7 +89,7 @@ def _judged(error: BaseException, *, connecting: bool) -> str:
 
 
 def _by_name(kind: type) -> str:
-    """Judge the errors of clients that are not listed by what they are commonly called."""
+    """Classify an error of an unlisted client library by common patterns in class names."""
     module = sys.modules.get(kind.__module__)
     if not is_library(kind.__module__, getattr(module, "__file__", None) or ""):
         return ""
@@ -99,7 +100,7 @@ def _by_name(kind: type) -> str:
 
 
 def _status(status: object) -> str:
-    """A gateway's 502 or 504 reports a lost response; with 408, 429 or 503 no request was processed."""
+    """Classify an HTTP status: 502 and 504 mean a lost response; 408, 429 and 503 an unprocessed request."""
     return UNKNOWN if status in (502, 504) else UNREACHED if status in (408, 429, 503) else FAILED
 
 
@@ -113,7 +114,7 @@ def _os(error: OSError) -> str:
 
 
 def _unless(connecting: str) -> Callable[[Any], str]:
-    """For clients with one class for both: a broken connection, unless the message matches."""
+    """Return a rule for a class that covers both cases: `UNREACHED` if the message matches, else `UNKNOWN`."""
     return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
 
 
@@ -153,7 +154,7 @@ _HTTPX: Final = _rules(
     HTTPStatusError=_response,
 )
 _MODEL_API: Final = _rules(APIStatusError=_response, APITimeoutError=lambda _: FAILED)
-"""Their timeouts are judged by the cause, which says whether a connection was made."""
+"""Timeouts of these clients are classified by their cause, which shows whether a connection was made."""
 
 _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
     "builtins": _rules(
@@ -170,7 +171,7 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
     "socket": _rules(unreached="gaierror herror"),
     "ssl": _rules("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
     "subprocess": _rules("TimeoutExpired"),
-    # `urlopen` wraps only what fails before the request is sent completely.
+    # `urlopen` wraps only errors that occur before the request is fully sent.
     "urllib": _rules("ContentTooShortError", "URLError", HTTPError=lambda e: _status(e.code)),
     "raftoral": _rules("ProposalUnknown NodeStopped", "Unavailable"),
     "aiohttp": _rules(
@@ -209,7 +210,7 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
         ConnectionError=_unless("connecting to|No connection available"),
         TimeoutError=_unless("connecting to"),
     ),
-    # Its ConnectionError wraps the error of urllib3 that says which it was.
+    # Its ConnectionError wraps an error of urllib3, which decides the verdict.
     "requests": _rules(
         "Timeout ChunkedEncodingError ContentDecodingError",
         "ConnectTimeout ProxyError",

@@ -1,4 +1,4 @@
-"""What a run's code gives, as the bytes that a history keeps."""
+"""Encode a run's calls, checkpoints and results as the bytes that its history stores."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _CALL: Final = ("activity", "args", "kwargs")
 _WHOLE: Final = "="
-"""Before the digest of a call with all fields of its objects, in the tag of the activity's name."""
+"""The prefix of the digest that covers all fields of a call's objects. It is stored as a tag on the activity name."""
 _WHOLE_DIGITS: Final = 24
 _YIELDED_VALUES: Final[dict[type, str]] = {
     CellSet: "value",
@@ -43,7 +43,7 @@ _YIELDED_VALUES: Final[dict[type, str]] = {
 
 
 class UnreadableValue(NonDeterminismError):
-    """The types that the code declares cannot hold a value of the history, so this code cannot follow the run."""
+    """A recorded value cannot be read as the type that the code declares, so this code cannot replay the run."""
 
     def __init__(self, run_id: RunId, position: Position, what: str, why: str) -> None:
         super().__init__(run_id, position, what, why)
@@ -55,11 +55,11 @@ class UnreadableValue(NonDeterminismError):
 
 # ------------------------------------------------------------------ calls
 def call_bytes(effect: Compute[Any], rules: Rules = CURRENT) -> bytes:
-    """Return the packed call of a compute; its arguments as a digest where they are long.
+    """Return the packed call of a `Compute`. Long arguments are replaced by a digest.
 
-    Tokens are in it without their secrets: an exported history has no others, and needs the same digest.
-    Fields that hold their defaults are left out, so that adding one changes nothing. A second digest
-    has them, so that changing a default does not either.
+    The secrets of callback tokens are masked, because an exported history masks them and must give the same
+    digest. Fields with default values are omitted, so that adding such a field changes nothing. A second digest
+    includes them, so that changing a default is safe too.
     """
     call, values = effect.call, rules.values
     if not call.kwargs and call.activity.isascii() and are_plain(call.args):
@@ -89,7 +89,7 @@ def _recorded(activity: str, data: bytes) -> bytes:
 
 
 def is_same_call(effect: Compute[Any], call: bytes, recorded: bytes, rules: Rules) -> bool:
-    """Return whether a compute, whose `call_bytes` are ``call``, is the recorded one, after a safe change of a model."""
+    """Return whether ``call``, the `call_bytes` of ``effect``, matches ``recorded``, allowing safe model changes."""
     if call == recorded or bare(call) == bare(recorded):
         return True
     (whole, size), (recorded_whole, recorded_size) = _summary(call), _summary(recorded)
@@ -101,7 +101,7 @@ def is_same_call(effect: Compute[Any], call: bytes, recorded: bytes, rules: Rule
 
 
 def _summary(call: bytes) -> tuple[str, int]:
-    """Return the digest of a recorded call with all its fields, and its size before it became a digest."""
+    """Return a recorded call's digest over all fields, and its size before any replacement by a digest."""
     try:
         fields = unpack_trusted(call)
     except RaftoralError:
@@ -116,9 +116,9 @@ def _summary(call: bytes) -> tuple[str, int]:
     return outer_tag(name).removeprefix(_WHOLE) or digest[:_WHOLE_DIGITS], size
 
 
-# ------------------------------------------------------------------ what the code yields
+# ------------------------------------------------------------------ yielded events
 def is_same_event(yielded: bytes, recorded: bytes, source: object, rules: Rules) -> bool:
-    """Return whether an event that was made of ``source`` is the recorded one, after a safe change of a model."""
+    """Return whether an event built from the value ``source`` matches ``recorded``, allowing safe model changes."""
     mine: Any = decode(yielded)
     theirs: Any = decode(recorded)
     field = _YIELDED_VALUES.get(type(mine))
@@ -131,13 +131,13 @@ def is_same_event(yielded: bytes, recorded: bytes, source: object, rules: Rules)
 
 
 def set_bytes(cell: Cell[Any], value: object, rules: Rules) -> tuple[bytes, object]:
-    """Return the `CellSet` of a cell's new value, and the value as it will be read back."""
+    """Return the encoded `CellSet` for a checkpoint's new value, and the value as it will be read back."""
     stored, held = rules.values.cell(value, cell.kind, declared=cell.declared)
     return encode(CellSet(cell.path, stored), floats=rules.values.allows_floats(cell.kind)), held
 
 
 def end_bytes(value: object, kind: Any, rules: Rules, *, floats: bool) -> bytes:
-    """Return the end of a run that returned ``value``; a failed one if it would not come back as ``kind``."""
+    """Encode the end of a run that returned ``value``. The run fails if ``value`` cannot be stored as ``kind``."""
     try:
         return encode(RunEnded("completed", rules.values.end(value, kind)), floats=floats)
     except Exception as error:
@@ -145,7 +145,7 @@ def end_bytes(value: object, kind: Any, rules: Rules, *, floats: bool) -> bytes:
 
 
 def failed_bytes(error: BaseException, rules: Rules) -> bytes:
-    """Return the end of a run that ``error`` left."""
+    """Encode the end of a run that raised ``error``."""
     status = "cancelled" if isinstance(error, Cancelled) else "failed"
     return encode(RunEnded(status, ended_by(error, rules)), floats=True)
 
@@ -154,7 +154,7 @@ def failed_bytes(error: BaseException, rules: Rules) -> bytes:
 def pack_result(effect: Compute[Any], value: object, rules: Rules = CURRENT) -> Value:
     """Return an activity's result as it will be stored, checked against its declared type.
 
-    Raises `WorkflowFailed` named ``BadResult`` when it cannot be stored, or would come back changed.
+    Raises `WorkflowFailed` named ``BadResult`` if it cannot be stored, or would be read back as a different value.
     """
     return stored_result(effect.call.activity, effect.call.function, value, rules)[0]
 
@@ -162,15 +162,15 @@ def pack_result(effect: Compute[Any], value: object, rules: Rules = CURRENT) -> 
 def result_bytes(
     activity: str, function: Callable[..., Any] | None, value: object, rules: Rules = CURRENT
 ) -> bytes:
-    """Return the packed result of an activity, checked as `pack_result` says.
+    """Return an activity's packed result, checked as in `pack_result`.
 
-    Without a ``function`` it was called by name, and its caller gets plain data.
+    ``function`` is None for an activity that was called by name. Its caller then receives plain data.
     """
     return stored_result(activity, function, value, rules)[1]
 
 
 def result_of(data: bytes, function: Callable[..., Any], rules: Rules = CURRENT) -> Any:
-    """Return the result that `result_bytes` has packed; `InvalidInput` if its type has changed too much."""
+    """Reverse `result_bytes`; raise `InvalidInput` if the result type has changed incompatibly."""
     return rules.values.read(unpack(data), rules.hints.result_type(function))
 
 

@@ -1,8 +1,8 @@
-"""What the code of a run has yielded, held against what its history records.
+"""Match the events that a run's code yields against the events in its history.
 
-Owns the comparison. An event that the code yields is checked against the record right where it is
-yielded, as long as the next record is the same; else it waits in the outbox until its record comes
-by. Each branch yields in an order of its own; the order of branches is that of the log.
+A yielded event is confirmed immediately if it equals the next recorded event. Otherwise it stays in the outbox
+until the matching event is fed. Events are ordered within each branch; only the log decides how branches
+interleave.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Outbox:
-    """The yielded events that the history lacks, in their order; and how long the history is."""
+    """The yielded events that the history lacks, in order, and the current length and size of the history."""
 
     __slots__ = (
         "_lines", "_pushed", "_recorded", "_sequence", "_sources", "entries", "heard", "position", "size",
@@ -37,26 +37,26 @@ class Outbox:
     def __init__(self) -> None:
         self.position = Position(0)
         self.heard = Position(0)
-        """Where the last event stands that the code did not yield: it runs because of that one."""
+        """The position of the last event that the code did not yield, which is the event that resumed the code."""
         self.size = 0
         self.entries: dict[int, bytes] = {}
         self._lines: dict[int, str] = {}
         self._sources: dict[int, object] = {}
-        """What each event was made of."""
+        """The value that each event was built from."""
         self._sequence = 0
         self._recorded: Iterator[bytes] = iter(())
         self._pushed: bytes | None = None
 
     def __len__(self) -> int:
-        """Return how many yielded events the history lacks."""
+        """Return the number of yielded events that the history lacks."""
         return len(self.entries)
 
     def events(self) -> list[bytes]:
-        """Return the yielded events that the history lacks, the oldest first."""
+        """Return the yielded events that the history lacks, oldest first."""
         return list(self.entries.values())
 
     def stream(self, history: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the events that `put` has not met meanwhile: the caller has to take those."""
+        """Yield the events of ``history`` that the caller must process, skipping those that `put` confirms."""
         recorded = self._recorded = iter(history)
         while True:
             data, self._pushed = self._pushed, None
@@ -67,14 +67,14 @@ class Outbox:
             yield data
 
     def passed(self, data: bytes) -> None:
-        """Count an event that was taken otherwise."""
+        """Advance the position past an event that the code did not yield."""
         self.heard = self.position
         self.position = Position(self.position + 1)
         self.size += len(data)
 
     def check_room(self, size: int) -> None:
-        """Refuse, with ``HistoryTooLong``, to run ahead beyond what a history may hold."""
-        # Two events are left: for `HistoryFull`, and for the end.
+        """Raise ``HistoryTooLong`` if another event of ``size`` bytes would exceed the history's hard limit."""
+        # Reserve two events: `HistoryFull` and the end.
         if (
             self.position + len(self.entries) >= 2 * HISTORY_EVENTS_MAX - 2
             or self.size + size > 2 * HISTORY_BYTES_MAX
@@ -84,9 +84,9 @@ class Outbox:
     def put(
         self, branch: Branch, data: bytes, line: Callable[[], str], source: object = None
     ) -> bool:
-        """Take what ``branch`` yields; return whether the history has it already.
+        """Add an event that ``branch`` yields; return True if the history already has it.
 
-        ``line`` says where the code stands, for the report of a divergence.
+        ``line`` returns the current source location, for reporting a divergence.
         """
         self.size += len(data)
         if not self.entries and self._pushed is None:
@@ -102,16 +102,16 @@ class Outbox:
         return False
 
     def oldest(self, branch: Branch | None) -> tuple[bytes, str] | None:
-        """Return the oldest event of ``branch`` that the history lacks, and its line.
+        """Return the oldest event of ``branch`` that the history lacks, and its source line.
 
-        Without a branch, that of all branches.
+        If ``branch`` is None, return the oldest event of any branch.
         """
         numbers = iter(self.entries) if branch is None else iter(branch.outbox)
         number = next(numbers, None)
         return None if number is None else (self.entries[number], self._lines[number])
 
     def repeats(self, branch: Branch | None, data: bytes, rules: Rules) -> bool:
-        """Return whether ``data`` is the record of the `oldest` event."""
+        """Return whether the recorded event ``data`` matches the `oldest` event."""
         number = next(iter(self.entries if branch is None else branch.outbox), None)
         if number is None:
             return False
@@ -123,7 +123,7 @@ class Outbox:
         )
 
     def confirm(self, branch: Branch, data: bytes, rules: Rules) -> bool:
-        """Drop the oldest event of ``branch`` if ``data`` is its record; return whether it is."""
+        """Remove the oldest event of ``branch`` if the recorded event ``data`` matches it; return whether it does."""
         if not self.repeats(branch, data, rules):
             return False
         number = branch.outbox.popleft()
@@ -132,20 +132,20 @@ class Outbox:
         return True
 
     def withdraw(self, branch: Branch) -> None:
-        """Forget the newest event of ``branch`` that the history lacks: it is not to come."""
+        """Discard the newest pending event of ``branch``, which will never be settled."""
         number = branch.outbox.pop()
         self.size -= len(self.entries.pop(number))
         del self._lines[number], self._sources[number]
 
     def clear(self) -> None:
-        """Forget everything yielded: the run is over by other means."""
+        """Discard all pending events, because the run was ended from outside."""
         self.entries.clear()
         self._lines.clear()
         self._sources.clear()
 
 
 def _same_failure(expected: bytes, recorded: bytes) -> bool:
-    """Return whether both are failed ends of one name: a message may hold an address of memory."""
+    """Return whether both events end a run with the same error name. Messages may contain memory addresses."""
     mine, theirs = decode(expected), decode(recorded)
     if not isinstance(mine, RunEnded) or not isinstance(theirs, RunEnded):
         return False

@@ -1,7 +1,7 @@
-"""What one attempt of an activity knows of the parts that earlier attempts have done.
+"""An attempt's access to the parts of an activity's work that earlier attempts completed.
 
-Owns the names of parts and the results that are settled. Nothing here is replayed: the code of an activity
-may take another way each time. It gets the parts that it asks for by name; the others lie idle.
+Nothing here is replayed, so an activity may take a different path in each attempt. It looks up parts by name, and
+parts that it does not look up stay unused.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ REDO_MAX: Final = 100
 
 
 class Memory:
-    """The settled parts of one step, and the way to settle another one. Used from any thread.
+    """The settled parts of one step, and the means to settle more. Any thread may use it.
 
-    ``known`` has their events by name. ``settle`` has the result of a part settled: its future is done once
-    a majority has it. ``refusal`` says why no part can be settled now.
+    ``known`` maps the names of settled parts to their events. ``settle`` submits a part's result, and returns a
+    future that completes once a majority has stored it. ``refusal`` is the reason why no part can be settled now,
+    if any.
     """
 
     __slots__ = (
@@ -51,20 +52,20 @@ class Memory:
     ) -> None:
         self.refusal = refusal
         self.tries = tries
-        """How many attempts there were since the last part was settled, this one included."""
+        """The number of attempts since the last part was settled, including this one."""
         self.settle: Settling | None = None
         self.unreadable = ""
         """Why the code cannot read a settled part. If the attempt fails then, its run is parked instead."""
         self.redo: dict[str, None] = {}
-        """The parts that the next attempt does again, if this one fails."""
+        """The parts that the next attempt repeats if this one fails."""
         self.under_way: set[str] = set()
-        """The names that `claim_next` gives numbers to, while one of them is in use."""
+        """The base names of the `claim_next` parts that are currently running."""
         self._in_hand: set[str] = set()
         self._known = known or {}
         self._named: set[str] = set()
 
     def claim(self, part: str) -> None:
-        """Take a name for a part of this attempt; `UsageError` if it is taken, or cannot be one."""
+        """Reserve a part's name for this attempt; raise `UsageError` if it is invalid or already in use."""
         if not part.isprintable() or len(part) > NAME_LENGTH_MAX or "" in part.split("/"):
             raise UsageError(
                 f"{part!r:.60} cannot be the name of a part: use 1 to {NAME_LENGTH_MAX} printable characters"
@@ -77,7 +78,7 @@ class Memory:
         self._named.add(part)
 
     def claim_next(self, part: str) -> str:
-        """Take ``part``, or the first free one of ``part#2``, ``part#3`` and so on; return it."""
+        """Reserve and return the first free name among ``part``, ``part#2``, ``part#3`` and so on."""
         name, number = part, 1
         while name in self._named:
             number += 1
@@ -86,9 +87,9 @@ class Memory:
         return name
 
     def recall(self, part: str) -> tuple[Value] | None:
-        """Return the settled result of a part, a new object each time; None if it is to be done.
+        """Return a fresh copy of a part's settled result, in a 1-tuple; None if the part has yet to run.
 
-        Raises ``refusal`` if its result could not be settled, so that nothing is done in vain.
+        Raises ``refusal`` if a new result could not be settled, so that no work is wasted.
         """
         if part in self._known:
             return (cast("Remembered", decode(self._known[part])).value,)
@@ -100,7 +101,7 @@ class Memory:
 
     @contextmanager
     def in_hand(self, part: str) -> Iterator[None]:
-        """Do a part, and wait until its result is settled."""
+        """Mark a part as in progress while it runs and until its result is settled."""
         self._in_hand.add(part)
         try:
             yield
@@ -108,14 +109,14 @@ class Memory:
             self._in_hand.discard(part)
 
     def rests(self, kept_back: Collection[str]) -> bool:
-        """Return whether the attempt does nothing but wait for these parts, or for what is around them."""
-        in_hand = tuple(self._in_hand)  # At once: other threads change it.
+        """Return whether the attempt is only waiting: each part in progress is or encloses one in ``kept_back``."""
+        in_hand = tuple(self._in_hand)  # Copy in one step, because other threads change the set.
         return bool(in_hand) and all(
             any(is_inside(part, [around]) for part in kept_back) for around in in_hand
         )
 
     def forget(self, part: str) -> None:
-        """Have the next attempt do a part of this one again."""
+        """Make the next attempt repeat a part of this attempt."""
         if part not in self._named:
             raise UsageError(f"this attempt has no part called `{part}`")
         if len(self.redo) >= REDO_MAX and part not in self.redo:

@@ -1,8 +1,8 @@
-"""The rules that a run follows: chosen when it starts, recorded in `RunStarted`, never changed.
+"""Versioned replay behaviour. A run's rules are chosen when it starts and recorded in `RunStarted`.
 
-A replay has to repeat what an earlier release did, even where that was wrong. So whatever a later release
-does differently inside a run is a field of `Rules`, and the rest of the code asks the run's rules instead of
-testing for a release. A run gets the current rules when it continues as new.
+A replay has to repeat what an earlier release did, even where that was wrong. So every change of behaviour inside
+a run is a field of `Rules`, and other code checks the run's rules instead of testing for a release. A run
+switches to the current rules only when it continues as new.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ class Rules:
     explains_failures: bool = True
     """Whether failures record their classes and traceback, and `.rwf` checks the fields of a caught error."""
     parks_on_bug: bool = True
-    """An undeclared exception parks the run; else it is a failure like any other."""
+    """Whether an undeclared exception parks the run. Otherwise it is an ordinary failure."""
     compensates_in_doubt: bool = True
-    """A saga also compensates a step with an unknown outcome, and a race the last step of a loser."""
+    """Whether a saga also compensates a step with an unknown outcome, and a race the last step of a loser."""
     compensates_concurrently: bool = True
-    """A compensation that keeps failing lets older ones start, and `CompensationFailed` has details."""
+    """Whether a compensation that keeps failing lets older ones start, and `CompensationFailed` has details."""
     long_fan_outs: bool = True
-    """Whether a group with a limit may have more branches in all than may run at once."""
+    """Whether a group with a concurrency limit may have more than `BRANCHES_MAX` branches in total."""
     marks_done: bool = True
     """Whether a ``BadResult`` records that its activity has done its work, so that a saga can compensate it."""
     keys_are_data: bool = True
-    """Whether `.rwf` takes the idempotency keys and keys of queues that Python takes; else only step names."""
+    """Whether `.rwf` accepts the same idempotency keys and queue keys as Python, rather than only step names."""
     counts_from_end: bool = True
-    """Whether `xs[-1]` of `.rwf` is the last item; else it is out of range."""
+    """Whether `xs[-1]` in `.rwf` is the last item. Otherwise it is out of range."""
 
 
 CURRENT: Final = Rules(number=1)
@@ -55,7 +55,7 @@ EARLIER: Final = Rules(
     keys_are_data=False,
     counts_from_end=False,
 )
-"""The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from there is finished."""
+"""The rules of releases 0.2 and 0.3, and of runs that start before the upgrade from those is finished."""
 
 LEGACY: Final = replace(
     EARLIER,
@@ -81,7 +81,7 @@ def for_language(rules: Rules) -> Rules:
 
 
 def is_known(number: object) -> bool:
-    """Return whether this release has rules of that number."""
+    """Return whether this release knows rules with that number."""
     return type(number) is int and number in _BY_NUMBER
 
 

@@ -1,8 +1,8 @@
-"""Advances the generators of one run: takes what they yield, begins and ends their branches.
+"""Advance a run's generators: handle the effects that they yield, and start and finish branches.
 
-Owns `Scheduler`, the half of a replay that faces the code. Everything here follows from the events
-that were fed before; nothing is decided by the order in which generators happen to be resumed,
-since one is resumed only for an event, and branches begin and end in the order of the log.
+`Scheduler` is the half of a replay that drives the code; `Replay` adds the half that consumes events. Its
+behaviour depends only on the events fed so far. A generator is resumed only in response to an event, so branches
+start and end in log order.
 """
 
 from __future__ import annotations
@@ -91,20 +91,20 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 LIVE_BRANCHES_MAX: Final = 1_000
-"""How many branches of one run may be under way at once, beside the workflow itself."""
+"""How many branches of one run may be active at the same time, not counting the workflow itself."""
 
 NESTED_MAX: Final = 100
-"""How deep groups of branches may be nested: a cancellation goes down them by recursion."""
+"""How deeply groups of branches may be nested. Cancellation descends through them recursively."""
 
 
 _LATER: Final = object()
-"""Stands for an answer that the branch is given when it is resumed."""
+"""Returned instead of an effect's result when the branch will receive that result on a later resume."""
 
 
 class Body(Protocol):
-    """A started workflow of either front end.
+    """A started workflow, in Python or `.rwf`.
 
-    ``generator`` of `where` and `variables` is that of a branch; None is the workflow's own.
+    The ``generator`` argument of `where` and `variables` is a branch's generator; None means the workflow's own.
     """
 
     @property
@@ -119,7 +119,7 @@ class Body(Protocol):
 
     @property
     def is_python(self) -> bool:
-        """Whether Python's types describe its values; else the language's own do."""
+        """Whether its values have Python types, rather than those of `.rwf`."""
         ...
 
     @property
@@ -128,19 +128,19 @@ class Body(Protocol):
         ...
 
     def variables(self, generator: Any = None) -> dict[str, object]:
-        """Return the variables that are in sight where the generator stands."""
+        """Return the variables in scope at the generator's current position."""
         ...
 
     def where(self, generator: Any = None) -> tuple[str, int]:
-        """Return the file (or definition) and line where it stands; line 0 if unknown."""
+        """Return the generator's current file (or definition) and line. The line is 0 if unknown."""
         ...
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
-        """Return what is wrong with the code, and where; empty if it raised ``error`` on purpose."""
+        """Describe the bug that ``error`` reveals, with its location; empty if the code raised it on purpose."""
         ...
 
     def new_input(self, given: object) -> Value:
-        """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
+        """Return the next generation's input in its stored form; raise `InvalidInput` if it is invalid."""
         ...
 
 
@@ -149,13 +149,13 @@ Observer: TypeAlias = "Callable[[str, str], None]"
 
 
 class Scheduler:
-    """The code's half of `raftoral.replay.interpreter.Replay`; see there."""
+    """The base class of `raftoral.replay.interpreter.Replay` that drives the workflow's code."""
 
     def __init__(self, run_id: RunId, *, lockstep: bool, observe: Observer | None) -> None:
         self.run_id = run_id
         self.waits: dict[str, Wait] = {}
         self.logged_at: dict[str, tuple[str, int]] = {}
-        """File and line of each `Log` that was new to the history, for the owner to take."""
+        """The file and line of each `Log` that the history did not have yet. The owner consumes these."""
         self.changed: dict[str, None] = {}
         self.ended = False
         self.restarting = False
@@ -165,42 +165,42 @@ class Scheduler:
         self.committed: dict[str, bytes] = {}
         self.body: Body | None = None
         self.bugs: dict[Branch, tuple[str, BaseException]] = {}
-        """The branches that stand still because of a bug: in words, and as it was raised."""
+        """The branches that a bug has stopped, each with a description and the exception."""
         self.root = Branch(Scopes(), "")
         self.root.scopes.run_id = run_id
-        # By a weak reference: in a cycle, all of a run would wait for the collector.
+        # Use a weak reference: a cycle would keep the whole run in memory until the next garbage collection.
         self.root.scopes.is_bug = partial(_is_bug_in, weakref.ref(self))
         self._ahead = Outbox()
         self._lockstep = lockstep
         self._observe = observe
         self._owners: dict[str, Branch] = {}
         self._callers: dict[str, dict[Branch, None]] = {}
-        """The branches that wait for a callback, in the order in which they came."""
+        """The branches that wait for each callback, in the order in which they started waiting."""
         self._paths: set[str] = set()
         self._children: dict[str, str] = {}
         self._live_branches = 0
         self._doubted: dict[str, dict[str, Position]] = {}
-        """Where the parts stand of steps that may have worked: a saga attempts those once more."""
+        """The positions of the parts of each step with an unknown outcome. A saga attempts such a step again."""
         self._dropped: set[str] = set()
         self._left: dict[str, Wait] = {}
-        """What was still waited for when the code was through."""
+        """The waits that were still open when the code finished."""
         self._arrived: dict[str, ChildEnded | CallbackEnded] = {}
         self._held: dict[Branch, None] = {}
         self._ready: deque[tuple[Branch, BaseException | None, Any]] = deque()
         self._undoing: dict[str, Branch] = {}
-        """The branches that take steps back, by the paths of those."""
+        """The branches that run compensations, by the path of the compensated step."""
         self._skipped: set[str] = set()
-        """The steps that are not to be taken back any more."""
+        """The steps whose compensation was skipped."""
         self._not_undone: dict[str, TakeBack] = {}
-        """The steps that could not be taken back, by path."""
+        """The steps whose compensation failed, by path."""
         self._ended_with: tuple[object, BaseException | None] = None, None
-        """The result of the workflow, and what it raised."""
+        """The workflow's return value and its exception."""
         self._last: Callable[[], None] | None = None
-        """What ends the run, or its generation, once nothing is left to be taken back."""
+        """The continuation that ends the run or its generation once all compensations have finished."""
 
     # -------------------------------------------------------------- resuming
     def _resume(self, branch: Branch, value: object) -> None:
-        """Have the branch go on with ``value`` once what is under way has come to rest."""
+        """Queue a branch to be resumed with ``value`` by `_pump`."""
         branch.blocked = None
         self._ready.append((branch, None, value))
 
@@ -211,8 +211,8 @@ class Scheduler:
     def _read(self, event: Any, kind: Any) -> Any:
         """Return the value of an event as the type ``kind``.
 
-        A callback may have been completed where its type was not known. Plain data that does not fit is
-        then the fault of its sender, and the workflow gets the error.
+        A callback may have been completed on a node that did not know its type. Plain data of the wrong type is
+        then the sender's fault, and the error is raised in the workflow.
         """
         if type(event) is CallbackEnded and not holds_objects(event.value):
             return self.rules.values.taken(event.value, kind)
@@ -223,7 +223,7 @@ class Scheduler:
             raise UnreadableValue(self.run_id, self._ahead.position, what, str(error)) from None
 
     def _answer(self, branch: Branch, event: Any, kind: Any) -> None:
-        """Have the branch go on with the value of an event as the type ``kind``."""
+        """Resume a branch with an event's value as the type ``kind``, or throw the conversion error into it."""
         try:
             value = self._read(event, kind)
         except UnreadableValue:
@@ -234,20 +234,20 @@ class Scheduler:
             self._resume(branch, value)
 
     def _pump(self) -> None:
-        """Advance every branch that has something to go on with, until all are at rest."""
+        """Advance the ready branches until none is left."""
         while self._ready and not self.ended:
             branch, error, value = self._ready.popleft()
             if not branch.ended:
                 branch.variables.run(self._advance, branch, error, value)
 
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
-        """Run one generator through what needs no answer until it blocks or ends."""
+        """Run one generator until it blocks or ends."""
         generator = branch.generator
         assert generator is not None, "a branch is advanced once it has begun"
         token = current_scopes.set(branch.scopes)
         try:
             if isinstance(value, ContinueAsNew):
-                effect: Effect[Any] = value  # It had to wait until all was taken back.
+                effect: Effect[Any] = value  # It was deferred until all compensations had finished.
             else:
                 effect = generator.send(value) if error is None else generator.throw(error)
             while True:
@@ -269,7 +269,7 @@ class Scheduler:
         except NonDeterminismError:
             raise
         except (Exception, SystemExit, GeneratorExit, Cancelled) as failure:
-            # Nothing that a workflow raises may leave the node's loop.
+            # No exception from a workflow may escape into the node's loop.
             if self.is_bug(failure):
                 self._stand_still(branch, failure)
             else:
@@ -278,17 +278,17 @@ class Scheduler:
             current_scopes.reset(token)
 
     def is_bug(self, error: BaseException) -> bool:
-        """Return whether the code did not mean to raise ``error``."""
+        """Return whether ``error`` is a bug in the workflow, rather than raised on purpose."""
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def _stand_still(self, branch: Branch, error: BaseException) -> None:
-        """Leave a branch where its code has a bug; only a cancellation goes on from there."""
+        """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
         assert self.body is not None
         branch.blocked = Broken(error)
         self.bugs[branch] = self.body.bug(error, branch.generator), error
 
     def _finish(self, branch: Branch, value: object, error: BaseException | None) -> None:
-        """A generator is over: that of the workflow ends the run, that of a branch its group."""
+        """Handle the end of a generator: a branch of a group, a compensation, or the workflow itself."""
         branch.ended = True
         join = branch.join
         if join is not None:
@@ -323,7 +323,7 @@ class Scheduler:
 
     # -------------------------------------------------------------- lockstep
     def _hold(self, branch: Branch, then: Callable[[], None]) -> None:
-        """Have the branch stand where it is until all that it yielded is committed."""
+        """Suspend a branch until all the events that it has yielded are committed, and then call ``then``."""
         branch.held = then
         self._held[branch] = None
 
@@ -338,16 +338,16 @@ class Scheduler:
             self._pump()
 
     def run_ahead(self) -> None:
-        """Run ahead as a node would have: what comes now may change where branches end."""
+        """Release all held branches, as on a node, because the next event may depend on how far they have run."""
         lockstep, self._lockstep = self._lockstep, False
         for branch in list(self._held):
             self._unhold(branch)
         self._lockstep = lockstep
 
-    # -------------------------------------------------------------- what is yielded
+    # -------------------------------------------------------------- effects
     def _take(self, branch: Branch, effect: object) -> object:
-        """Note what was yielded; return the answer if it is known, else block the branch."""
-        if type(effect) is Compute:  # The most common one first.
+        """Handle a yielded effect: return its result if that is known, and otherwise block the branch."""
+        if type(effect) is Compute:  # The most common effect first.
             return self._block(branch, effect)
         match effect:
             case Checkpoint():
@@ -368,7 +368,7 @@ class Scheduler:
                 return self._block(branch, effect)
 
     def _block(self, branch: Branch, effect: object) -> object:
-        """Take an effect that has to be waited for; a cancelled branch meets `Cancelled` here."""
+        """Handle an effect that has to wait. A pending cancellation of the branch is raised here."""
         self._meet_cancelled(branch)
         match effect:
             case Compute():
@@ -408,7 +408,7 @@ class Scheduler:
                 return self._await_callback(branch, pending.path, pending.kind)
             case Group():
                 self._open_group(branch, effect)
-                return _LATER  # Its answer may be on its way already: a group can be empty.
+                return _LATER  # An empty group has already queued its result.
             case Broken(error=error):
                 self._stand_still(branch, error)
                 return None
@@ -437,7 +437,7 @@ class Scheduler:
         self._owners[wait.path] = branch
 
     def _drop(self, path: str) -> None:
-        """Forget a wait: it is answered, or its branch was cancelled."""
+        """Remove a wait, because it was resolved or its branch was cancelled."""
         if self.waits.pop(path, None) is not None:
             self.changed[path] = None
 
@@ -445,7 +445,7 @@ class Scheduler:
         kind = effect.kind
         path = self._path(branch, effect.key)
         if kind is None and type(effect.value) is float:
-            kind = object  # A float is stored only where the code says so.
+            kind = object  # Floats are stored only where the code declares them.
         cell: Cell[Any] = Cell(
             path,
             effect.value,
@@ -456,13 +456,13 @@ class Scheduler:
         try:
             self._set_cell(branch, cell, effect.value)
         except UsageError:
-            self._paths.discard(path)  # A step that is refused has not taken its name.
+            self._paths.discard(path)  # A rejected step does not use up its name.
             raise
         self.cells[path] = cell
         return cell
 
     def _set_cell(self, branch: Branch, cell: Cell[Any], value: object) -> None:
-        """Yield a `CellSet`; the cell then holds the value as it will be read back."""
+        """Yield a `CellSet`. The checkpoint then holds the value as it will be read back."""
         if self._owners.get(cell.path) is not branch:
             raise UsageError(
                 f"checkpoint `{cell.path}` belongs to another branch; give the result back and set "
@@ -478,7 +478,7 @@ class Scheduler:
             cell.value = stored
 
     def _emit(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
-        """Yield an event, unless the code runs ahead without bound; see `Outbox.put`."""
+        """Yield an event, after checking that the history has space for it; see `Outbox.put`."""
         self._ahead.check_room(len(data))
         return self._yield(branch, path, data, source)
 
@@ -489,7 +489,7 @@ class Scheduler:
         return recorded
 
     def _path(self, branch: Branch, key: str | None, kind: str = "") -> str:
-        """Return the path of a step here: of its key, or counted by its kind without one."""
+        """Reserve and return the path for a new step: from its key, or else from its kind and a counter."""
         scopes = branch.scopes
         path = scopes.unnamed(kind) if key is None else scopes.path(key)
         if path in self._paths:
@@ -502,7 +502,7 @@ class Scheduler:
         self._paths.add(path)
         return path
 
-    # -------------------------------------------------------------- children, callbacks, restart
+    # -------------------------------------------------------------- children, callbacks, continue as new
     def _ask_child(
         self, branch: Branch, effect: CallWorkflow[Any] | StartWorkflow, path: str
     ) -> str:
@@ -539,27 +539,29 @@ class Scheduler:
         failed = remaining(None, self._not_undone.values())
         if failed is not None:
             for step in self._not_undone.values():
-                step.alone = False  # The code gets the failure here.
+                step.alone = False  # The failure is raised in the code here.
             raise failed
         assert self.body is not None
         given = self.body.new_input(effect.given)
         last = ContinuedAsNew(given, effect.newest)
-        self._yield(branch, "", encode(last, floats=True), effect.given)  # It ends this history.
+        self._yield(
+            branch, "", encode(last, floats=True), effect.given
+        )  # The generation's last event.
         self.restarting = True
         self._over()
         return None
 
     def _cancel_restart(self, reason: str) -> None:
-        """Have `Cancelled` meet the code at a `ContinueAsNew` that is not settled, as at any wait.
+        """Raise `Cancelled` at a `ContinueAsNew` that is not settled yet, as at any other wait.
 
-        The next generation would not know about the request.
+        Otherwise the request would be lost, since the next generation has a new history.
         """
         self._not_over()
         self.root.cancelling = True
         self._throw(self.root, Cancelled(reason))
 
     def _not_over(self) -> None:
-        """Take back the end that the code has yielded: it is not settled, and will not be."""
+        """Withdraw the end that the code has yielded. It is not settled, and never will be."""
         self._ahead.withdraw(self.root)
         self.restarting = self.ended = False
         self.waits.update(self._left)
@@ -586,7 +588,7 @@ class Scheduler:
             self._begin_more(join)
 
     def _begin_more(self, join: Join) -> None:
-        """Begin as many branches as the group allows now; end the group if none is left."""
+        """Start as many branches as the group allows now, and close the group if all have ended."""
         while join.may_begin():
             self._begin(join)
         if join.over:
@@ -620,7 +622,7 @@ class Scheduler:
         stop = join.ended(branch, value, error)
         self._told(branch, join.outcomes[branch.index].status)
         if self._lockstep and branch.outbox:
-            # A node would not have waited either; only what the group does next is held.
+            # A node would not wait here either, so hold only the group's next action.
             self._hold(branch, lambda: self._go_on(join, stop=stop))
         else:
             self._go_on(join, stop=stop)
@@ -654,9 +656,9 @@ class Scheduler:
         else:
             self._resume(parent, result)
 
-    # -------------------------------------------------------------- taking steps back
+    # -------------------------------------------------------------- compensation
     def _undo(self, branch: Branch, effect: TakeBack | TakenBack) -> None:
-        """Begin to take a step back, or wait until some are; a cancelled branch does not wait."""
+        """Start a compensation, or wait for running ones. A cancelled branch does not wait."""
         if isinstance(effect, TakenBack):
             if branch.cancelling:
                 _leave_alone(effect)
@@ -682,7 +684,7 @@ class Scheduler:
     def _taken_back(
         self, step: TakeBack, caller: Branch | None, error: BaseException | None
     ) -> None:
-        """Note how it ended, and let the branches that wait for it go on."""
+        """Record how a compensation ended, and resume whatever waits for it."""
         step.over, step.error = True, error
         del self._undoing[step.path]
         if error is not None:
@@ -697,9 +699,10 @@ class Scheduler:
 
     # -------------------------------------------------------------- cancelling
     def _cancel(self, branch: Branch, reason: str, error: WorkflowFailed | None = None) -> None:
-        """Ask a branch to stop, once: where it waits, or at the next effect to be waited for.
+        """Cancel a branch, at most once: at its current wait, or else at its next blocking effect.
 
-        With ``error`` it meets that one, which asks for nothing, and only what it waits for is stopped.
+        With ``error``, raise that instead of `Cancelled`. The current wait is then interrupted, but the branch
+        does not count as cancelled.
         """
         if branch.ended or branch.cancelling:
             return
@@ -741,17 +744,17 @@ class Scheduler:
         self._dropped.add(path)
         self._throw(branch, cancelled)
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- inspection
     def _told(self, branch: Branch, what: str) -> None:
         if self._observe is not None:
             self._observe(branch.path, what)
 
     def where(self, branch: Branch | None = None) -> str:
-        """Return ``file:line`` of the statement that a branch stands at; empty if unknown."""
+        """Return the ``file:line`` of a branch's current statement; empty if unknown."""
         if self.body is None:
             return ""
         if branch is not None and branch.caller is not None:
-            branch = branch.caller  # What takes a step back is no code of the workflow.
+            branch = branch.caller  # A compensation's generator is not workflow code.
         name, line = self.body.where(None if branch is None else branch.generator)
         return f"{name}:{line}" if line else name
 
@@ -762,12 +765,12 @@ def _is_bug_in(replay: weakref.ref[Scheduler], error: BaseException) -> bool:
 
 
 def _leave_alone(effect: TakenBack) -> None:
-    """Have the end of the run wait for what is not taken back yet, instead of the branch."""
+    """Detach unfinished compensations from their branch, so that the end of the run waits for them instead."""
     for step in effect.steps:
         step.alone = not step.over
 
 
 def _failing(error: Exception) -> Generator[Effect[Any], Any, Any]:
-    """Return a branch that fails as it begins."""
+    """Return a generator that raises ``error`` as soon as it starts."""
     yield from ()
     raise error

@@ -1,9 +1,8 @@
-"""A history, and the code beside it, as steps: one for each thing that the workflow asked for.
+"""Reduce a history, or a workflow's code, to a list of steps, so that the two can be compared.
 
-A step is what an author wrote as one effect; a history may hold several events of it (a timer is set
-and fires, an attempt fails and succeeds). `recorded_steps` reads them from events; `yielded_steps`
-runs the code, answered from the record wherever it asks for something recorded, also behind the place
-where it leaves the history: so a step that only moved is not taken for one that is gone.
+A step is one effect in the workflow's source. It can have several events: a timer starts and fires, or an attempt
+fails and the next succeeds. `recorded_steps` reads steps from events. `yielded_steps` runs the code with the
+recorded answers, and continues past a divergence so that a step that only moved is not reported as removed.
 """
 
 from __future__ import annotations
@@ -75,20 +74,21 @@ CLOSED: Final = "closed"
 """The kind of the step that ends a group of branches; its path is that of the group."""
 
 WAIT: Final = "wait"
-"""The kind of a recorded timer if the record does not say what it belongs to."""
+"""The kind of a recorded timer whose effect cannot be determined from the history."""
 
 
 _AGAIN: Final = frozenset({"set", "log", "end", CLOSED})
-"""The kinds of which each event is a step of its own."""
+"""The kinds for which every event is a separate step."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One thing that a workflow asked for.
+    """One effect that a workflow yielded.
 
-    ``path`` and ``count`` (of earlier steps of that path: a cell is set many times) name it.
-    ``asked`` is what it asked for, to be compared; ``text`` says it to people. ``position`` is that of
-    its first event, ``line`` the place in the code; each is of one side only.
+    ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a
+    checkpoint can be set many times. ``asked`` holds its arguments, for comparison, and ``text`` describes it for
+    display. A recorded step has ``position``, that of its first event; a yielded step has ``line``, its location
+    in the code.
     """
 
     kind: str
@@ -101,7 +101,7 @@ class Step:
 
     @property
     def name(self) -> tuple[str, int]:
-        """What the step is found by."""
+        """The key that identifies the step."""
         return self.path, self.count
 
 
@@ -119,7 +119,7 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
         if known is not None and step.kind not in _AGAIN:
             before = steps[known]
             if step.kind != WAIT and before.asked is None:
-                # The end of the wait says what it was for.
+                # The event that ends a wait reveals the kind of step.
                 steps[known] = _at(step, before.position, before.count)
             continue
         open_at[step.path] = len(steps)
@@ -128,7 +128,7 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
 
 
 def _count(step: Step, counts: defaultdict[str, int]) -> int:
-    """Return how many steps of that path came before; the end of a group has a name of its own."""
+    """Return the number of earlier steps with this path. The end of a group is always 1, after its opening."""
     if step.kind == CLOSED:
         return 1
     counts[step.path] += 1
@@ -140,7 +140,7 @@ def _at(step: Step, position: int, count: int, line: str = "") -> Step:
 
 
 def _step_of(event: Event) -> Step | None:
-    """Return the step that an event is the first one of; None for what no code asks for."""
+    """Return the step that an event belongs to; None if the event cannot be the first of a step."""
     match event:
         case CellSet(path, value):
             return Step("set", path, value, f"checkpoint {path} = {short(value)}")
@@ -179,7 +179,7 @@ def _step_of(event: Event) -> Step | None:
 
 
 def _compared(status: str, value: Any) -> Any:
-    # The message of a failure may hold what differs between processes; its name may not.
+    # A failure's message may differ between processes, but its name may not.
     return value if status == "completed" else value[0]
 
 
@@ -189,16 +189,16 @@ def _end_text(status: str, value: Any) -> str:
 
 # ------------------------------------------------------------------ from the code
 def yielded_steps(run_id: RunId, begin: Begin, history: Iterable[bytes]) -> tuple[list[Step], bool]:
-    """Return the steps that the code asks for now, and whether it came to its end.
+    """Return the steps that the code yields now, and whether it ran to its end.
 
-    Each is answered by what the history recorded under its path, also if that answered another
-    request; the code stands still at the first step that has no recorded answer.
+    Each step gets the answer recorded under its path, even if its arguments have changed. The code stops at the
+    first step that has no recorded answer.
     """
     return _Lookahead(run_id, begin, [decode(data) for data in history]).walk()
 
 
 class _Lookahead:
-    """The code, run on past the place where it leaves the history."""
+    """Runs the code past the point where it diverges from the history."""
 
     def __init__(self, run_id: RunId, begin: Begin, events: list[Event]) -> None:
         self._replay = Replay(run_id, begin)
@@ -230,7 +230,7 @@ class _Lookahead:
                 ):
                     self._answers[event.path].append((position, event))
                 case _:
-                    # Yielded by the code, or nothing that it hears of.
+                    # Yielded by the code, or irrelevant to it.
                     self._yielded[type(event), getattr(event, "path", "")].append(event)
 
     def walk(self) -> tuple[list[Step], bool]:
@@ -243,7 +243,7 @@ class _Lookahead:
                 if not (self._confirm() or self._answer() or self._arrive()):
                     break
         except NonDeterminismError:
-            pass  # What was recorded fits nothing that it asks for: there it stands.
+            pass  # No recorded event matches what the code waits for, so stop here.
         finally:
             ended = self._replay.ended
             self._left = set(self._replay.waits)
@@ -251,12 +251,12 @@ class _Lookahead:
         return [step for step in self._steps if not self._was_dropped(step)], ended
 
     def _was_dropped(self, step: Step) -> bool:
-        """Return whether the code stopped waiting for a step before anything was recorded of it."""
+        """Return whether the code stopped waiting for a step before any of its events was recorded."""
         path = step.path
         return path in self._waited and path not in self._answered and path not in self._left
 
     def _note_waits(self) -> None:
-        """Note what the code waits for now; what it yielded before is noted already."""
+        """Add a step for each new wait. Events that the code yielded earlier have been added already."""
         for path, wait in self._replay.waits.items():
             step = None if path in self._waited else _step_waited(self._as_recorded(wait))
             if step is not None:
@@ -264,7 +264,7 @@ class _Lookahead:
                 self._note(step, self._replay.line_of(path))
 
     def _as_recorded(self, wait: Wait) -> Wait:
-        """Return a wait with its recorded call, if only a safe change of a model tells the two apart."""
+        """Return a wait with its recorded call, if the two calls differ only by a safe model change."""
         for _, event in self._answers.get(wait.path, ()):
             if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
                 is_same = is_same_call(wait.effect, wait.call, event.call, wait.rules)
@@ -272,7 +272,7 @@ class _Lookahead:
         return wait
 
     def _confirm(self) -> bool:
-        """Take what the code yielded for committed; return whether there was any."""
+        """Treat the oldest yielded event as committed; return False if there is none."""
         yielded = self._replay.oldest_yielded
         if yielded is None:
             return False
@@ -291,7 +291,7 @@ class _Lookahead:
         self._steps.append(_at(step, -1, _count(step, self._counts), line))
 
     def _answer(self) -> bool:
-        """Give the oldest recorded answer to anything that the code waits for."""
+        """Feed the oldest recorded answer to any current wait; return whether there was one."""
         self._note_waits()
         found = [
             (known[0][0], path) for path in self._replay.waits if (known := self._answers.get(path))
@@ -310,7 +310,7 @@ class _Lookahead:
         return True
 
     def _answer_renamed(self) -> bool:
-        """Give a compute that is not recorded the answer to the same call under another name."""
+        """Answer an unrecorded activity call with the result of an identical call under another path."""
         for path, wait in self._replay.waits.items():
             for known, answers in self._answers.items():
                 last = answers[-1][1] if answers else None
@@ -349,14 +349,14 @@ def _step_waited(wait: Wait) -> Step | None:
         case TokenWait(path):
             return Step("callback", path, None, f"callback {path}")
         case CallbackWait() | ChildWait():
-            return None  # Noted where it was opened or requested.
+            return None  # Its step was added when it was opened or requested.
 
 
 _SEGMENT: Final = re.compile(r"/[^/]+|\[[^\]]*\]")
 
 
 def branches_of(*sides: Sequence[Step]) -> dict[str, str]:
-    """Return the branches that the steps are in, and the group of each; "" is the workflow itself."""
+    """Map the path of each branch that contains a step to its group. "" is the workflow itself."""
     groups = {step.path for steps in sides for step in steps if step.kind == "branches"}
     found = {"": ""}
     for steps in sides:
@@ -365,7 +365,7 @@ def branches_of(*sides: Sequence[Step]) -> dict[str, str]:
 
 
 def by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str, list[Step]]:
-    """Return the steps of each branch; one of a group that was closed ends in that `CLOSED` step."""
+    """Return the steps of each branch. Each branch of a closed group ends with the group's `CLOSED` step."""
     groups = set(branches.values()) - {""}
     found: dict[str, list[Step]] = {branch: [] for branch in branches}
     closed: dict[str, Step] = {}
@@ -381,7 +381,7 @@ def by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str, list
 
 def _branch(path: str, groups: set[str]) -> tuple[str, str]:
     """Return the innermost branch that a path is in, and the group of that branch."""
-    if path.startswith(UNDO):  # Several steps can be taken back at the same time, in any order.
+    if path.startswith(UNDO):  # Compensations can run concurrently, in any order.
         return path.removesuffix(OUTCOME), ""
     found = "", ""
     for group in groups:

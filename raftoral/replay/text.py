@@ -1,6 +1,6 @@
-"""Values of workflows as text for people: amounts, spans and times as they are written.
+"""Format workflow values for display, with amounts, durations and times in their usual notation.
 
-Owns no format that is read back: histories hold bytes, and JSON is for programs.
+The output is never parsed: histories store bytes, and programs use JSON.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 def visible(text: str, keep: str = "") -> str:
-    r"""Return ``text`` with everything that is not seen, but for ``keep``, written out as ``\x1b``.
+    r"""Escape the non-printable characters of ``text``, except those in ``keep``, in the form ``\x1b``.
 
-    Text from others (a reason, a message) must not control the reader's terminal.
+    Untrusted text, such as a reason or a message, must not be able to control the reader's terminal.
     """
     if text.isprintable():
         return text
@@ -32,17 +32,17 @@ def visible(text: str, keep: str = "") -> str:
 
 
 def short(value: object, columns: int = 60) -> str:
-    """Return `text_of` the value, cut to ``columns`` characters."""
+    """Return `text_of` the value, truncated to ``columns`` characters."""
     text = text_of(value)
     return text if len(text) <= columns else f"{text[: columns - 3]}..."
 
 
 def text_of(value: object) -> str:
-    """Return a value of a workflow as text for people, at most 20,000 characters; never fails."""
+    """Format a workflow value for display, truncated after 20,000 characters. Never raises."""
     try:
         text = _text(value, frozenset())
     except Exception:
-        # A class of the application may refuse to be shown, or nest without an end.
+        # An application's class may raise in `repr`, or be nested too deeply.
         text = f"<{type(value).__name__}>"
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text):,} characters)"
 
@@ -65,7 +65,7 @@ def _text(value: object, outer: frozenset[int]) -> str:
         case str() | bytes():
             return repr(value)
         case _:
-            # An address of memory is another one in each replay.
+            # Memory addresses differ between replays.
             return _ADDRESS.sub("", repr(value))
     if id(value) in outer:
         return "..."

@@ -1,6 +1,6 @@
-"""The traceback that a failure keeps: its causes and the application's frames, as text in Python's layout.
+"""Format the traceback that a failure stores: its causes and the application's frames, in Python's layout.
 
-It has no locals, no source lines and no frames of libraries, and its size is bounded.
+It contains no locals, source lines or library frames, and its size is bounded.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _MEMBER: Final = "The above exception is a member of the exception group below."
 class _Link(NamedTuple):
     error: BaseException
     relation: str
-    """What it is to the exception that led to it."""
+    """The sentence that links it to the exception that refers to it."""
 
 
 def traceback_of(error: BaseException) -> str:
-    """Return the traceback of an exception; empty if it would say no more than name and message."""
+    """Return an exception's traceback; empty if it would add nothing to the name and message."""
     chain, package = _chain(error), entry_package(error)
     omitted = len(chain) - ERRORS_MAX
     if omitted > 0:
@@ -52,7 +52,7 @@ def traceback_of(error: BaseException) -> str:
 
 
 def _chain(error: BaseException) -> list[_Link]:
-    """Return an exception and what led to it, each before its causes and members."""
+    """Return an exception with its causes and group members, each before its own causes and members."""
     found: dict[int, _Link] = {}
     waiting = [_Link(error, "")]
     while waiting and len(found) < _SEARCHED_MAX:
@@ -107,7 +107,7 @@ def _last_line(error: BaseException) -> str:
 
 
 def message_of(error: BaseException) -> str:
-    """Return ``str(error)``, whatever its class does."""
+    """Return ``str(error)``, or a placeholder if that raises."""
     try:
         return str(error)
     except Exception:

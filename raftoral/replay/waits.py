@@ -1,4 +1,4 @@
-"""What a run waits for: one record for each thing that its owner has to bring about."""
+"""The things that a run can wait for. Each record describes work for the run's owner."""
 
 from __future__ import annotations
 
@@ -37,18 +37,21 @@ START: Final = Position(0)
 
 @dataclass(slots=True)
 class ComputeWait:
-    """An activity is wanted: attempt number ``attempt`` may begin at ``not_before``.
+    """A wait for an activity. Attempt number ``attempt`` may start at ``not_before``.
 
-    The event at position ``since`` made the code ask for it. ``lost`` of the attempts before this one had
-    no end, because their owner was lost: those at the times ``owners_lost`` since the last failure, which
-    is ``failure``. ``due`` is the deadline of all attempts once it is recorded. ``asked`` is the last attempt
-    that was recorded before it began, by the event at ``begun``: each one of `at_most_once`, the first one of a
-    step that waits in a queue. A branch that was cancelled makes it ``cancelling``: the attempt
-    is to be stopped, and the step settled with its outcome. ``last_heartbeat`` holds the last
-    details that an attempt reported; the wait is ``unsure`` if one of them may have worked.
-    ``parts`` says where in the history the results of its parts stand, ``redo`` which parts had to be
-    done again. A policy does not count the failures before the newest
-    part: those are ``forgiven``.
+    - ``since``: the position of the event that led the code to make the call.
+    - ``due``: the deadline for all attempts, once it is recorded.
+    - ``failure``: the most recent failure.
+    - ``lost``: how many earlier attempts never finished, because their owner was lost.
+    - ``owners_lost``: the times of such losses since the most recent failure.
+    - ``asked``, ``begun``: the number and position of the last `AttemptClaimed`. It is recorded before each
+      attempt of an `at_most_once` step, and before the first attempt of a queued step.
+    - ``cancelling``: the branch was cancelled, so the attempt must be stopped and the step settled with its outcome.
+    - ``last_heartbeat``: the last details that an attempt reported.
+    - ``unsure``: an earlier attempt may have taken effect.
+    - ``parts``: the history position of each remembered part's result.
+    - ``redo``: the parts that had to be repeated.
+    - ``forgiven``: the number of failures before the newest part, which the retry policy does not count.
     """
 
     path: str
@@ -72,7 +75,7 @@ class ComputeWait:
     rules: Rules = CURRENT
 
     def count_lost(self, owners: tuple[Millis, ...]) -> None:
-        """Count the attempts whose owners were lost since the last failure; again changes nothing."""
+        """Count the attempts whose owners were lost since the last failure. Idempotent."""
         more = len(owners) - len(self.owners_lost)
         self.attempt += more
         self.lost += more
@@ -82,7 +85,7 @@ class ComputeWait:
 
 @dataclass(slots=True)
 class TimerWait:
-    """A branch sleeps: until ``due`` once the timer is set, None before."""
+    """A wait for a sleep to end. ``due`` is None until the timer is recorded."""
 
     path: str
     effect: Sleep | SleepUntil
@@ -91,7 +94,7 @@ class TimerWait:
 
 @dataclass(slots=True)
 class SignalWait:
-    """A signal is wanted, at most until ``due`` if it has a timeout that was set."""
+    """A wait for a signal. ``due`` is its timeout, if it has one and the timer is recorded."""
 
     path: str
     effect: ReceiveSignal[Any]
@@ -101,7 +104,7 @@ class SignalWait:
 
 @dataclass(slots=True)
 class UpdateWait:
-    """A request is wanted."""
+    """A wait for an update."""
 
     path: str
     effect: Update[Any]
@@ -110,7 +113,7 @@ class UpdateWait:
 
 @dataclass(slots=True)
 class NoteWait:
-    """The owner's clock or chance is wanted."""
+    """A wait for the owner to supply the current time or a random value."""
 
     path: str
     effect: Now | Random | Uuid
@@ -118,7 +121,7 @@ class NoteWait:
 
 @dataclass(slots=True)
 class TokenWait:
-    """A token for a callback is wanted."""
+    """A wait for the owner to create a callback token."""
 
     path: str
     effect: Callback[Any]
@@ -126,7 +129,7 @@ class TokenWait:
 
 @dataclass(slots=True)
 class CallbackWait:
-    """The holder of ``token`` may complete the step; from its opening on, awaited or not."""
+    """An open callback that the holder of ``token`` can complete, whether or not a branch awaits it yet."""
 
     path: str
     token: str
@@ -137,7 +140,7 @@ class CallbackWait:
 
 @dataclass(slots=True)
 class ChildWait:
-    """The run waits for the end of a child; the child's group reports it."""
+    """A wait for the end of a child, which the child's group reports."""
 
     path: str
     id: str
@@ -157,12 +160,12 @@ Wait: TypeAlias = (
 
 
 def is_compensation(wait: ComputeWait) -> bool:
-    """Return whether a step takes another one back, so that nothing reads its result."""
+    """Return whether a step is a compensation, so that nothing reads its result."""
     return wait.path.startswith(UNDO) and wait.effect.options.outcome_of is None
 
 
 def describe_waiting(waiting: Wait) -> str:
-    """Return one line for people: what the run waits for."""
+    """Describe a wait in one line, for display."""
     match waiting:
         case ComputeWait(path, _, call):
             return f"compute {path} = {describe_call(call)}"
@@ -183,7 +186,7 @@ def describe_waiting(waiting: Wait) -> str:
 
 
 def note_kind(effect: Now | Random | Uuid) -> str:
-    """Return what a `ValueRecorded` of this effect calls it."""
+    """Return the `ValueRecorded.kind` of an effect."""
     match effect:
         case Now():
             return "now"
@@ -196,7 +199,7 @@ def note_kind(effect: Now | Random | Uuid) -> str:
 
 
 def timer_due(effect: Sleep | SleepUntil | ReceiveSignal[Any], now: Millis) -> Millis | None:
-    """Return when a wait that begins ``now`` ends; None for a receive without a timeout."""
+    """Return when a wait that starts ``now`` ends; None for a signal without a timeout."""
     match effect:
         case SleepUntil(until):
             return _bounded(millis_since_epoch(until))
@@ -209,7 +212,7 @@ def timer_due(effect: Sleep | SleepUntil | ReceiveSignal[Any], now: Millis) -> M
 
 
 def due_after(span: timedelta, now: Millis) -> Millis:
-    """Return the moment that is ``span`` after ``now``, at most the last one that can be stored."""
+    """Return the timestamp ``span`` after ``now``, capped at the latest that can be stored."""
     return _bounded(now + millis_of(span))
 
 

@@ -1,11 +1,11 @@
-"""State and log entries of commit a8fbda7, in the current format. Imported only when there are any.
+"""Convert the state and log entries of commit a8fbda7 to the current format. Imported only when needed.
 
-Members of a group are migrated at different indexes, and nobody knows then which of the entries behind
-those are committed. So the entries stay in the log, wrapped in `Legacy`, and Raft decides as always.
-The members still end with the same bytes, because of this invariant:
+The members of a group are migrated at different indexes, and at that point it is unknown which of the later
+entries are committed. So those entries stay in the log, wrapped in `Legacy`, and Raft decides as usual. The
+members still end up with identical bytes, because of this invariant:
 
-    entries.apply(state.converted(s), e) == state.converted(what a8fbda7 makes of s and e)
+    entries.apply(state.converted(s), e) == state.converted(the result of a8fbda7 applying e to s)
 
-Therefore `state.converted` depends on nothing but the old state: no index, clock or setting. Neither
-half may ever change its output, since the members of one group can be migrated by different releases.
+Therefore `state.converted` depends only on the old state, not on an index, a clock or a setting. Neither function
+may ever change its output, since different releases may migrate the members of one group.
 """

@@ -1,7 +1,7 @@
-"""Applies a log entry of a8fbda7 to a converted state, with the effect that it had there.
+"""Apply a log entry of a8fbda7 to a converted state, with the effect that it had in a8fbda7.
 
-Most commands go to the current handlers; the functions here cover where the rules have changed. Each
-run that a command has touched is then stored as `state.converted` would store it.
+Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run
+that a command touched is then stored as `state.converted` would store it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Handlers: TypeAlias = "Mapping[type[Command], Callable[[CommandContext, Any], ob
 
 EVENTS_MAX: Final = 20_000
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""a8fbda7 terminated a run whose history would pass one of these."""
+"""a8fbda7 terminated a run whose history would exceed either limit."""
 
 _ARRIVALS: Final = (
     commands.Cancel,
@@ -44,7 +44,7 @@ _ARRIVALS: Final = (
 
 
 def apply(step: CommandContext, data: bytes, handlers: Handlers) -> None:
-    """Apply one entry. It has no result: whoever proposed it was stopped for the migration."""
+    """Apply one entry. There is no result, because its proposer was stopped for the migration."""
     step.txn.put(keyspace.AGE, state.age_at(step.now))
     _apply(CommandContext(step.txn, step.index, step.now), data, handlers, depth=0)
 
@@ -96,7 +96,7 @@ def _play(step: CommandContext, command: Command, handlers: Handlers, depth: int
 
 
 def _settle(step: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
-    """The owner has fenced the settlement by the digest of the old bytes."""
+    """Apply a settlement whose ``chain`` is a digest of the events in their old encoding."""
     run = runs.find(step.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
         return
@@ -127,7 +127,7 @@ def _terminated() -> history.RunEnded:
 
 
 def _start(step: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
-    """A child that had ended was joined by a new parent of the same id, not replaced."""
+    """Start a run. In a8fbda7, a new parent with a reused id joined an ended child instead of replacing it."""
     known, parent = runs.find(step.txn, command.run_id), parent_of(command.parent)
     if (
         known is None
@@ -144,7 +144,7 @@ def _start(step: CommandContext, command: commands.StartRun, handlers: Handlers)
 
 
 def _outbox_done(step: CommandContext, number: int) -> None:
-    """A child was closed even if its parent had asked for it again."""
+    """Remove a handled message. a8fbda7 closed the child even if its parent had requested it again."""
     message = outbox.find(step.txn, number)
     if isinstance(message, outbox.Begin) and message.then:
         outbox.drop(step.txn, number)
@@ -154,7 +154,7 @@ def _outbox_done(step: CommandContext, number: int) -> None:
 
 
 def _fire(step: CommandContext, command: commands.Fired) -> None:
-    """A late firing was treated like a punctual one, unless it was beyond ``catch_up``."""
+    """Fire a schedule. a8fbda7 treated a late firing as punctual, unless it was later than ``catch_up``."""
     known = schedules.find(step.txn, command.schedule)
     if known is not None and command.at <= step.now:
         catch_up = known.plan.catch_up
@@ -164,7 +164,7 @@ def _fire(step: CommandContext, command: commands.Fired) -> None:
 
 
 def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
-    """Remove up to ``limit`` runs that ended before a time or are not among the ``keep`` newest."""
+    """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
     txn = step.txn
     outbox.let_go(step)
     surplus = (
@@ -174,7 +174,7 @@ def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
     for due, _, run_id in runs.removable(txn):
         ended_at = due - commands.RETENTION_MS
         if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
-            break  # Not before: runs that ended together went by id, and here go by generation.
+            break  # Only here: a8fbda7 broke ties by id, but this index breaks them by generation.
         oldest.append((ended_at, run_id))
     for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
         if ended_at >= before and removed >= surplus:
@@ -188,7 +188,7 @@ def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
 
 
 def _normalize(step: CommandContext, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
-    """Remove from the draft what a8fbda7 did not keep, and store its runs in their converted form."""
+    """Remove from ``draft`` what a8fbda7 did not store, and rewrite its runs in their converted form."""
     for key, value in [*draft.writes.items()]:
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
@@ -225,6 +225,6 @@ def _store_again(
 
 
 def _events(reader: Reader, run_id: RunId) -> list[bytes]:
-    """Return a history without `HistoryFull`, which a8fbda7 did not have; it can only be last."""
+    """Return a history without `HistoryFull`, which a8fbda7 did not have. It can only be the last event."""
     stored = runs.history(reader, run_id)
     return [legacy.marked(e) for e in stored if not history.is_kind(e, history.HistoryFull)]

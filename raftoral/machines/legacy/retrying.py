@@ -1,4 +1,4 @@
-"""A retry as a8fbda7 applied it: it cut the history in another place, and gave children new ids."""
+"""Retry a run as a8fbda7 did: it cut the history at a different position, and gave children new ids."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def retry(step: CommandContext, command: RetryRun) -> None:
 
 
 def _cut(events: list[Event]) -> tuple[list[Event], list[Event]]:
-    """Return the events that a retry keeps, and those from the failure on."""
+    """Return the events that a retry keeps, and the events from the failure on."""
     again, position = _failed_step(events)
     attempts = history.AttemptFailed | history.AttemptClaimed | history.TimerStarted
     kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == again)]

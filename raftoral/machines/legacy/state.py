@@ -1,4 +1,4 @@
-"""Converts the state of a group as a8fbda7 stored it. See the package for what it may depend on."""
+"""Convert a group's state from the format of a8fbda7. See the package docstring for the constraints."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 _RUN_FIELDS: Final = runs.Run._fields.index("request") + 1
-"""How many fields of a run's record a8fbda7 had."""
+"""The number of fields in a run's record in a8fbda7."""
 
 _NOBODY_UP: Final = "no member of the group is up"
 
 
 def converted_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the state of group 0. No member can go back, so the upgrade is finished at once."""
+    """Yield the converted state of group 0. No member can roll back, so the upgrade is marked as finished."""
     yield from old.scan(b"")
     yield management.FORMAT, bytes([MIGRATED_TO])
 
 
 def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the state of an execution group, with one run in memory at a time."""
+    """Yield the converted state of an execution group, holding one run in memory at a time."""
     events: list[bytes] = []
     for key, value in old.scan(b""):
         section = key[:2]
@@ -40,7 +40,7 @@ def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
             name, _, inside = key[2:].partition(b"/")
             if inside.startswith(b"h/"):
                 events.append(legacy.upgraded(value))
-            elif inside == b"s":  # It sorts behind the events.
+            elif inside == b"s":  # The record sorts after the events.
                 run = runs.find(old, RunId(name.decode().replace("\x01", "/")))
                 if run is None or run.length != len(events):
                     raise CorruptionError(f"run {name.decode()} has lost some of its events")
@@ -61,17 +61,17 @@ def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
 
 
 def age_at(now: int) -> bytes:
-    """Return the stored age of a migrated group. It equals the clock, so retention counts on."""
+    """Return the stored age of a migrated group. It equals the clock, so retention periods keep running."""
     return 2 * keyspace.u64(now)
 
 
 def is_zero_count(key: bytes, value: bytes | None) -> bool:
-    """Return whether a pair is a counter at zero. Those are left out."""
+    """Return whether a key and value are a counter at zero. The converted state omits those."""
     return key.startswith(keyspace.count_key("")) and value == keyspace.u64(0)
 
 
 def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the pairs of a run that differ from a8fbda7: history, record and retention."""
+    """Yield the keys and values of a run that differ from a8fbda7: its history, record and retention."""
     times = legacy.estimated_times(events, run.ended_at)
     prefix = keyspace.history_prefix(run.id, run.generation)
     for position, (at, data) in enumerate(zip(times, events, strict=True)):

@@ -1,1 +1,1 @@
-"""Retrying an ended run: the failures that ended it, where its history is cut, and what it reuses."""
+"""Retry an ended run: find the failures that ended it, truncate its history, and reuse finished steps."""

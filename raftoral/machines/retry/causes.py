@@ -1,10 +1,10 @@
-"""Which failures and timeouts in a history led to the run's end. Pure functions of events.
+"""Find the failures and timeouts in a history that caused the run's end. Pure functions of events.
 
-A history does not record what the code caught, so the order of events decides. A failure is *handled* if the run
-made progress behind it, in the same branch or after its group: attempting it again could do the work of its
-fallback twice. What only follows the failure that ended the run is cleanup, not progress.
+A history does not record which errors the code caught, so this is inferred from the order of events. A failure is
+*handled* if the run made progress after it, in the same branch or after the branch's group. Retrying it could
+duplicate the work of its fallback. Whatever follows the failure that ended the run is cleanup, not progress.
 
-These rules are replicated: a change needs a new format.
+Every replica applies these rules, so changing them requires a new format.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ if TYPE_CHECKING:
 Ended: TypeAlias = ActivityEnded | ChildEnded | CallbackEnded
 
 Lane: TypeAlias = tuple[str, ...]
-"""Where a step runs: group and branch of each group around it, the outermost first."""
+"""The position of a step among branches: (group, branch) for each enclosing group, flattened, outermost first."""
 
 
 class Blame(NamedTuple):
-    """Positions in a history: what led to its end, and the failures that have to stay as they are."""
+    """Positions in a history: the ``causes`` of its end, and the ``handled`` failures, which must not be retried."""
 
     causes: frozenset[int]
     handled: frozenset[int]
 
 
 def is_failure(event: Event) -> TypeGuard[Ended]:
-    """Return whether a step failed by itself: it is no compensation, and its branch was not cancelled."""
+    """Return whether an event is a step's own failure, rather than a compensation's or a cancellation."""
     failed = isinstance(event, Ended) and not event.ok and not event.path.startswith(UNDO)
     return failed and not _is_cut_off(event)
 
@@ -56,7 +56,7 @@ def is_failure(event: Event) -> TypeGuard[Ended]:
 def of_failed(
     events: Sequence[Event], undone: Collection[str], is_end: Callable[[Value], bool]
 ) -> Blame:
-    """Return the blame for a failed run; ``is_end`` says whether it ended with that very failure."""
+    """Return the blame for a failed run. ``is_end`` tests whether a failure is the one that the run ended with."""
     history = _History(events, undone)
     same = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
     last = history.deciding(same) if same else history.last_setback()
@@ -73,12 +73,12 @@ def of_failed(
 
 
 def of_stopped(events: Sequence[Event], undone: Collection[str], stopped_at: int) -> Blame:
-    """Return the blame for a run that was cancelled or terminated at a position: no step caused that."""
+    """Return the blame for a run that was cancelled or terminated at ``stopped_at``. No step is a cause."""
     return _History(events, undone).blame(stopped_at, None, (), lambda _at: False)
 
 
 class _Later:
-    """The events of one kind that a walk from the end of a history has passed."""
+    """Counts, by lane, the events of one kind that a backward scan of a history has passed."""
 
     def __init__(self) -> None:
         self._inside: Counter[Lane] = Counter()
@@ -87,7 +87,7 @@ class _Later:
         self._inside.update(lane[:length] for length in range(len(lane) + 1))
 
     def follow(self, lane: Lane) -> bool:
-        """Return whether any of them is not in a branch beside that lane."""
+        """Return whether any of these events follows ``lane`` sequentially, rather than in a concurrent branch."""
         inside = self._inside
         beside = sum(
             inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
@@ -119,7 +119,7 @@ class _History:
         return tuple(lane)
 
     def _find_races(self) -> set[str]:
-        """Return the groups that ended before all of their branches had."""
+        """Return the groups that ended before all their branches had finished."""
         active: defaultdict[str, set[str]] = defaultdict(set)
         found: set[str] = set()
         for event, lane in zip(self._events, self.lanes, strict=True):
@@ -131,7 +131,7 @@ class _History:
         return found | {group for group, size in self._sizes.items() if len(active[group]) < size}
 
     def is_timeout(self, at: int) -> bool:
-        """Return whether an event may end a time limit: that of a signal, or a sleep in a race."""
+        """Return whether the event at ``at`` may be a timeout: that of a signal, or a sleep in a race."""
         event = self._events[at]
         if not isinstance(event, TimerFired):
             return False
@@ -150,7 +150,7 @@ class _History:
                 )
 
     def _must_not_repeat(self, event: Event) -> bool:
-        """Return whether a step that may run at most once has failed, but may have worked."""
+        """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
         return (
             isinstance(event, ActivityEnded)
             and event.path in self._claimed
@@ -159,7 +159,7 @@ class _History:
         )
 
     def deciding(self, same: Sequence[int]) -> int:
-        """Return which of several equal failures ended the run: the last whose branch was not cancelled."""
+        """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""
         wanted, cut_off = {*same}, _Later()
         for at in reversed(range(len(self._events))):
             if at in wanted and not cut_off.follow(self.lanes[at]):
@@ -169,7 +169,7 @@ class _History:
         return same[-1]
 
     def last_setback(self) -> int | None:
-        """Return the last failure or timeout behind which nothing had an effect; None if there is none."""
+        """Return the position of the last failure or timeout after which nothing took effect, or None."""
         effects = _Later()
         for at in reversed(range(len(self._events))):
             event, lane = self._events[at], self.lanes[at]
@@ -182,7 +182,7 @@ class _History:
     def blame(
         self, until: int, last: int | None, same: Collection[int], belongs: Callable[[int], bool]
     ) -> Blame:
-        """Sort the setbacks. Progress counts before ``until``; ``last`` is the one that ended the run."""
+        """Classify failures and timeouts. Only progress before ``until`` counts; ``last`` is what ended the run."""
         causes, handled = set[int](), set[int]()
         progress, doubts = _Later(), _Later()
         for at in reversed(range(len(self._events))):
@@ -190,7 +190,7 @@ class _History:
             if at == last:
                 causes.add(at)
             elif is_failure(event):
-                # A later step that may have worked is a fallback too, unless this one may have as well.
+                # A later step with an unknown outcome is also a fallback, unless this outcome is unknown too.
                 passed = progress.follow(lane) or (doubts.follow(lane) and not _is_in_doubt(event))
                 if at in same and last is not None and at > last:
                     causes.add(at)

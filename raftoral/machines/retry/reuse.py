@@ -1,8 +1,10 @@
-"""What a retried run knows about the steps that it reaches again.
+"""Records of the steps that a retry dropped from a history, for use when the run reaches them again.
 
-Owns the records of the steps that retries have dropped from its history. The rules it keeps: what is done
-and was not taken back is not done twice; an attempt that is repeated has the idempotency key that it had;
-other work never has a key that was used.
+Invariants:
+
+- A completed step that was not compensated is never repeated.
+- A repeated attempt keeps its idempotency key.
+- A different call never reuses an idempotency key.
 """
 
 from __future__ import annotations
@@ -34,10 +36,11 @@ if TYPE_CHECKING:
 
 
 class ReusableStep(NamedTuple):
-    """What is known of one step.
+    """The record of one dropped step.
 
-    ``keys`` is the generation in its idempotency key if it is asked for the same ``call`` as before,
-    ``other`` for another one. ``answer`` is the event that answers it, empty if it is to be attempted.
+    ``keys`` is the generation in the step's idempotency key if the code makes the same ``call`` as before, and
+    ``other`` is the generation if it makes a different call. ``answer`` is the encoded event to reuse as the
+    step's outcome, or empty if the step must be attempted.
     """
 
     call: bytes
@@ -47,7 +50,7 @@ class ReusableStep(NamedTuple):
 
 
 EVERY_OTHER = ""
-"""The path of the entry for all steps without a record, if those steps get new keys."""
+"""The path of the default record. It exists if steps without their own record get new keys."""
 
 
 def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
@@ -56,7 +59,7 @@ def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
 
 
 def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
-    """Return the generation in the idempotency key of a step that is asked for ``call``."""
+    """Return the generation to use in the idempotency key of a step that makes ``call``."""
     if run.keys == run.generation:
         return run.keys
     known = _find(reader, run.id, path) or _find(reader, run.id, EVERY_OTHER)
@@ -66,13 +69,13 @@ def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
 
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
-    """Return what a step asked for before the run was retried; empty if it did not."""
+    """Return the call that a step made before the retry; empty if there is no record."""
     known = None if run.keys == run.generation else _find(reader, run.id, path)
     return b"" if known is None else known.call
 
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
-    """Return the event that has answered a step before the run was retried; empty if none holds."""
+    """Return the event that settled a step before the retry; empty if it cannot be reused for ``call``."""
     if run.keys == run.generation:
         return b""
     known = _find(reader, run.id, path)
@@ -80,7 +83,7 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
-    """Return the parts of a step that were settled before the run was retried: their events, by name."""
+    """Return the encoded events of a step's parts that were settled before the retry, by name."""
     if run.keys == run.generation:
         return {}
     prefix = _parts_prefix(run, path)
@@ -88,7 +91,7 @@ def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
 
 
 def events_of(reader: Reader, run: Run) -> list[bytes]:
-    """Return all events that `answer_of` and `parts_of` can give."""
+    """Return all events that `answer_of` and `parts_of` can return."""
     if run.keys == run.generation:
         return []
     prefix = keyspace.again_key(run.id, "")
@@ -110,7 +113,7 @@ def keep_parts(
     kept: Iterable[Event],
     undone: Collection[str],
 ) -> None:
-    """Keep the parts of the steps that a retry does again, but not what led to a failure."""
+    """Store the parts of the steps that a retry repeats, except those that led to a failure."""
     for path in undone:
         keyspace.clear(step.txn, _parts_prefix(run, path))
     over = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
@@ -143,10 +146,10 @@ def remember(
     *,
     renewed: bool,
 ) -> None:
-    """Keep what is known of the steps that a retry drops from the history of ``run``.
+    """Store a record for each step that a retry drops from the history of ``run``.
 
-    The steps in ``undone`` were taken back, so the run does them again; those in ``handled`` keep their
-    failures. If keys are ``renewed``, all steps that are attempted from then on have new ones.
+    Steps in ``undone`` were compensated, so the run repeats them. Steps in ``handled`` keep their failures. With
+    ``renewed``, all further attempts use new idempotency keys.
     """
     following = run.generation + 1
     for path in undone:
@@ -154,7 +157,7 @@ def remember(
     for event in dropped:
         match event:
             case ActivityEnded(path) if path.startswith(UNDO):
-                continue  # What it took back is done again, if it is; then it has a record already.
+                continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, call, ok):
                 holds = ok or path in handled
                 if path in undone or (renewed and not holds):
@@ -171,9 +174,9 @@ def remember(
 
 
 def renew_keys(step: CommandContext, run: Run, kept: Iterable[Event]) -> None:
-    """Give new keys to all steps that are attempted from now on.
+    """Assign new idempotency keys to all further attempts.
 
-    But what may have worked has to be asked for with its old one.
+    A step with an unknown outcome keeps its old key, since it may have taken effect.
     """
     for event in kept:
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):

@@ -1,6 +1,6 @@
-"""What of a history a retry keeps, and what is still open in a part of one. Pure functions of events.
+"""Decide where a retry cuts a history, and find the open steps of a prefix. Pure functions of events.
 
-The rule it keeps: what is kept is a history that the code could have had, so that it replays.
+The events that are kept must form a history that the code could have produced, so that it replays.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ Opening: TypeAlias = ChildRequested | CallbackOpened
 
 
 class Cut(NamedTuple):
-    """What a retry keeps of a history and what it does again, as positions in it.
+    """The positions in a history that a retry keeps, and those that it drops.
 
-    ``undone`` are the steps that were taken back. If the run only ``takes_back`` what it could not before,
-    everything is kept. Only a thorough retry knows the ``causes`` of the end, and the steps whose failures
-    were ``handled`` and so are not attempted again.
+    ``undone`` are the steps that were compensated. With ``takes_back``, the retry only repeats failed
+    compensations and keeps every event. Only a thorough retry sets ``causes`` (of the run's end) and ``handled``
+    (the steps whose failures the code handled, which are not attempted again).
     """
 
     kept: list[int]
@@ -59,7 +59,7 @@ class Cut(NamedTuple):
 
 
 def open_steps(events: Iterable[Event]) -> dict[str, Opening]:
-    """Return the children that are awaited and the callbacks that wait, by path."""
+    """Return the events that opened the awaited children and pending callbacks, by path."""
     waiting: dict[str, Opening] = {}
     for event in events:
         match event:
@@ -73,7 +73,7 @@ def open_steps(events: Iterable[Event]) -> dict[str, Opening]:
 
 
 def compensated(events: Iterable[Event]) -> dict[str, bool]:
-    """Return the steps whose compensations are over, by path, and whether they are taken back."""
+    """Map the path of each step whose compensation has ended to whether it succeeded or was skipped."""
     over: dict[str, bool] = {}
     for event in events:
         match event:
@@ -87,7 +87,7 @@ def compensated(events: Iterable[Event]) -> dict[str, bool]:
 
 
 def has_open_timer(events: Iterable[Event]) -> bool:
-    """Return whether a step with a timer has not ended."""
+    """Return whether any step with a timer is still open."""
     waiting: set[str] = set()
     for event in events:
         match event:
@@ -101,14 +101,17 @@ def has_open_timer(events: Iterable[Event]) -> bool:
 
 
 def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
-    """Return what a retry of a run that ended and did not complete keeps of its history.
+    """Return the cut for retrying a run that ended without completing.
 
-    If it failed because a step did, everything from that failure on is done again, and so are the
-    earlier attempts of that step. If it was cancelled, everything from the asking on. If steps were taken
-    back because of that, everything from the first of them on. What arrived from other runs meanwhile is
-    kept. Compensations that failed are tried again before anything else is. `UsageError` if nothing of
-    that would change how the run ends. A ``thorough`` retry, as all are from format 3 on, goes back to the
-    first of all failures that led to the end (`raftoral.machines.retry.causes`).
+    - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
+      attempts.
+    - If the run was cancelled, it drops everything from the cancellation request on.
+    - If steps were compensated as a result, it drops everything from the first of those steps on.
+    - Results that arrived from outside for steps that remain open are kept.
+    - Failed compensations are retried before anything else.
+
+    A ``thorough`` retry, which all are from format 3 on, cuts at the first of all failures that led to the end
+    (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends.
     """
     last = events[-1]
     assert isinstance(last, RunEnded), "a run that has ended has an end"
@@ -131,7 +134,7 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
 
 
 def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
-    """Return the cut before everything that led to the end."""
+    """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
     undone = {path for path, ok in compensated(events).items() if ok}
     if last.status == "failed":
@@ -157,12 +160,12 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
                 handled.add(event.path)
             else:
                 again.add(event.path)
-                place = min(place, opened.get(event.path, place))  # Its token is used up.
+                place = min(place, opened.get(event.path, place))  # Its token has been used.
     return _cut_at(events, place, again)._replace(causes=blame.causes, handled=handled)
 
 
 def _cut_at(events: Sequence[Event], place: int, again: set[str]) -> Cut:
-    """Return the cut at a place; the steps in ``again`` start with their first attempt."""
+    """Return the cut at ``place``. The steps in ``again`` restart from their first attempt."""
     end = len(events) - 1
     undone = {path for path, ok in compensated(events[place:end]).items() if ok}
     anew = again | undone
@@ -171,7 +174,7 @@ def _cut_at(events: Sequence[Event], place: int, again: set[str]) -> Cut:
         position
         for position, event in enumerate(events[:place])
         if not (isinstance(event, tries) and event.path in anew)
-        and not isinstance(event, Remembered)  # `again.keep_parts` has those that are needed.
+        and not isinstance(event, Remembered)  # `reuse.keep_parts` stores those that are needed.
     ]
     waiting = open_steps(events[position] for position in kept).keys() - again
     for position, event in enumerate(events[place:end], place):
@@ -181,7 +184,7 @@ def _cut_at(events: Sequence[Event], place: int, again: set[str]) -> Cut:
 
 
 def has_unknown(failure: Value) -> bool:
-    """Return whether a `CompensationFailed` names a step that may or may not have been done."""
+    """Return whether a `CompensationFailed` names a step whose outcome is unknown."""
     match failure:
         case [_, _, {"steps": dict(steps)}, *_]:
             return any(isinstance(why, list) and why[:1] == [UNKNOWN] for why in steps.values())
@@ -198,7 +201,7 @@ def _ends(event: Event, steps: Collection[str]) -> bool:
 
 
 def _before_undone(events: Sequence[Event], place: int) -> int:
-    """Return the last place up to ``place`` after which no earlier step is taken back."""
+    """Move a cut back from ``place`` until it drops no compensation of a step that it keeps."""
     done = {
         event.path: at
         for at, event in reversed([*enumerate(events)])
@@ -213,9 +216,9 @@ def _before_undone(events: Sequence[Event], place: int) -> int:
 
 
 def _unwound(events: Sequence[Event]) -> int:
-    """Return where the compensations begin that came of the code's own failure; the end without any.
+    """Return the position of the first compensation after the code's own failure; the end if there is none.
 
-    `UsageError` if the run did anything else after them: then their cause is unknown.
+    Raises `UsageError` if the run did anything else after its compensations, since their cause is then unknown.
     """
     end = len(events) - 1
     undone = compensated(events)
@@ -244,7 +247,7 @@ def _unwound(events: Sequence[Event]) -> int:
 
 
 def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
-    """Return the path of the step to do again, if it is one, and where in the history that is."""
+    """Return the path of the step to repeat (empty if none), and the position to cut at."""
     end = len(events) - 1
     if last.status != "failed":
         asked = (place for place, event in enumerate(events) if isinstance(event, CancelRequested))
@@ -257,7 +260,7 @@ def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
         if _packed(event.value) != failure and not _may_be(event.value, last.value):
             continue
         if isinstance(event, CallbackEnded):
-            # Its token is used up, and its time may be over: it has to be opened again.
+            # Its token has been used and its deadline may have passed, so it must be opened again.
             opened = (
                 place
                 for place, other in enumerate(events)
@@ -269,7 +272,7 @@ def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
 
 
 def _may_be(failure: Value, end: Value) -> bool:
-    """Return whether a failure that a group wrote, and so is plain, has the name of a sealed ``end``."""
+    """Return whether an unencrypted failure, which a group wrote, has the same name as the encrypted ``end``."""
     if not (isinstance(failure, list) and isinstance(end, list)):
         return False
     return bool(sealed_in(end)) and not sealed_in(failure) and failure[0] == end[0]
