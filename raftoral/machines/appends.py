@@ -33,20 +33,20 @@ def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded |
     return RunEnded("terminated", history.too_long())
 
 
-def grow(step: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
+def grow(context: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
     """Append ``events`` to ``run``, store it in place of ``old`` and emit `Settled`; return the stored run."""
-    grown = runs.append(step.txn, run, history.in_history(events), step.now)
+    grown = runs.append(context.txn, run, history.in_history(events), context.now)
     if not grown.warned and not is_short(grown.length, grown.size):
         grown = grown._replace(warned=True)
         text = (
             f"its history has {grown.length:,} events in {grown.size:,} bytes, a quarter of a bound"
         )
-        step.events.append(Warned(run.id, text))
-    runs.put(step.txn, grown, old)
-    step.events.append(Settled(grown, old.length, events))
+        context.events.append(Warned(run.id, text))
+    runs.put(context.txn, grown, old)
+    context.events.append(Settled(grown, old.length, events))
     if grown.live and not grown.full and _full(grown):
         full = grown._replace(full=True)
-        return grow(step, grown, full, [encode(history.HistoryFull())])
+        return grow(context, grown, full, [encode(history.HistoryFull())])
     return grown
 
 
@@ -59,30 +59,30 @@ def is_short(length: int, size: int) -> bool:
     return 4 * length <= history.HISTORY_EVENTS_MAX and 4 * size <= history.HISTORY_BYTES_MAX
 
 
-def arrive(step: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
+def arrive(context: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
     """Append an external event to a live run, regardless of the history's limits."""
-    return grow(step, old, run, [encode(event, floats=True)])
+    return grow(context, old, run, [encode(event, floats=True)])
 
 
-def finish(step: CommandContext, run: Run, event: RunEnded) -> Run:
+def finish(context: CommandContext, run: Run, event: RunEnded) -> Run:
     """End a run on the group's initiative, without a settlement from its owner."""
-    return grow(step, run, ended(step, run, event), [encode(event)])
+    return grow(context, run, ended(context, run, event), [encode(event)])
 
 
-def ended(step: CommandContext, run: Run, event: RunEnded) -> Run:
+def ended(context: CommandContext, run: Run, event: RunEnded) -> Run:
     """Return the run's record as ended, and clear the state that only a live run needs.
 
     A run that did not complete keeps its mailboxes, so that a retry still receives the unread messages.
     """
     mail = (b"m/", b"u/") if event.status == "completed" else ()
-    keyspace.clear_sections(step.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
-    children.leave_all(step, run)
-    queued_runs.leave(step, run)
-    run = children.tell(step, run, event)
+    keyspace.clear_sections(context.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
+    children.leave_all(context, run)
+    queued_runs.leave(context, run)
+    run = children.tell(context, run, event)
     return run._replace(
         status=event.status,
-        ended_at=step.now,
-        ended_age=retention.age(step),
+        ended_at=context.now,
+        ended_age=retention.age(context),
         reason="",
         paused=None,
         user_paused=False,

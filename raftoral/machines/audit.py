@@ -22,9 +22,9 @@ KEPT: Final = 32
 """How many of the most recent owners, and of the most recent actions, are kept per run."""
 
 
-def keep_owners(step: CommandContext, _command: object) -> Result:
+def keep_owners(context: CommandContext, _command: object) -> Result:
     """Start recording the owners of runs."""
-    step.txn.put(KEEPS_OWNERS, b"\1")
+    context.txn.put(KEEPS_OWNERS, b"\1")
     return ["ok"]
 
 
@@ -55,7 +55,7 @@ def actions(reader: Reader, run_id: str) -> list[Any]:
     return [] if data is None else unpack_record(data)
 
 
-def note_action(step: CommandContext, run_id: str, who: str, what: str) -> None:
+def note_action(context: CommandContext, run_id: str, who: str, what: str) -> None:
     """Record that ``who`` has just changed a run."""
-    found = [*actions(step.txn, run_id), [step.now, who[:200], what]]
-    step.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))
+    found = [*actions(context.txn, run_id), [context.now, who[:200], what]]
+    context.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))

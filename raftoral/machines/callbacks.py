@@ -129,10 +129,10 @@ def _digest(ok: bool, value: Value) -> bytes:
     return sha256(bare(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))).digest()
 
 
-def note_opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
+def note_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Store the record for a `CallbackOpened` event."""
-    record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, step.now)
-    _put(step.txn, run.id, event.path, record)
+    record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, context.now)
+    _put(context.txn, run.id, event.path, record)
 
 
 def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
@@ -143,34 +143,34 @@ def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
 
 
 # ------------------------------------------------------------------ commands from the owner
-def opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
+def opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Open a callback, after checking that the token belongs to this step."""
     token = token_of(event.token)
     if (token.run_id, token.generation, token.path) != (run.id, run.generation, event.path):
         raise UsageError(f"the token of `{event.path}` belongs to another step")
-    if find(step.txn, run.id, event.path) is not None:
+    if find(context.txn, run.id, event.path) is not None:
         raise UsageError(f"the callback `{event.path}` was opened before")
-    note_opened(step, run, event)
+    note_opened(context, run, event)
 
 
-def timed_out(step: CommandContext, run: Run, event: CallbackEnded) -> None:
+def timed_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     """Fail a callback with a timeout, after checking on the group's clock that it has expired."""
-    record = find(step.txn, run.id, event.path)
+    record = find(context.txn, run.id, event.path)
     if record is None or record.outcome:
         raise Refused("stale", f"no callback `{event.path}` waits")
     match event.value:
         case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, SILENCE):
-            if record.overdue(step.now) != name:
+            if record.overdue(context.now) != name:
                 raise Refused("early", f"callback `{event.path}` is not due for {name}")
         case _:
             raise UsageError("an owner completes a callback only because its time is up")
-    note_done(step.txn, run, event)
+    note_done(context.txn, run, event)
 
 
 # ------------------------------------------------------------------ commands from the token's holder
-def complete(step: CommandContext, command: commands.CompleteCallback) -> Result:
+def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
-    run, path, record = _of_token(step, command.token)
+    run, path, record = _of_token(context, command.token)
     value = canonical(command.value, "what completes a callback")
     check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
@@ -181,23 +181,23 @@ def complete(step: CommandContext, command: commands.CompleteCallback) -> Result
     if record.outcome == _digest(command.ok, value):
         return ["ok", "seen"]
     _check_waits(run, path, record)
-    note_done(step.txn, run, event)
-    arrive(step, run, run, event)
+    note_done(context.txn, run, event)
+    arrive(context, run, run, event)
     return ["ok", "completed"]
 
 
-def beat(step: CommandContext, command: commands.BeatCallback) -> Result:
+def beat(context: CommandContext, command: commands.BeatCallback) -> Result:
     """Record a heartbeat from the token's holder."""
-    run, path, record = _of_token(step, command.token)
+    run, path, record = _of_token(context, command.token)
     _check_waits(run, path, record)
-    _put(step.txn, run.id, path, replace(record, beaten_at=step.now))
+    _put(context.txn, run.id, path, replace(record, beaten_at=context.now))
     return ["ok", "beaten"]
 
 
-def _of_token(step: CommandContext, text: str) -> tuple[Run, str, Open]:
+def _of_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     token = token_of(text)
-    run = runs.find(step.txn, token.run_id)
-    record = None if run is None else find(step.txn, run.id, token.path)
+    run = runs.find(context.txn, token.run_id)
+    record = None if run is None else find(context.txn, run.id, token.path)
     if run is None:
         raise Refused("unknown_callback", f"run {token.run_id} is not known here, or was forgotten")
     if record is None or record.token != sha256(text.encode()).digest():

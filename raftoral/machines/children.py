@@ -68,13 +68,13 @@ def parent_of(data: bytes) -> Parent | None:
 
 
 # ------------------------------------------------------------------ the child's side
-def tell(step: CommandContext, run: Run, event: RunEnded) -> Run:
+def tell(context: CommandContext, run: Run, event: RunEnded) -> Run:
     """Post a run's end to its parent, if the parent awaits it; return the updated run."""
     parent = parent_of(run.parent)
     if parent is None or not parent.awaited:
         return run
     if run.untold:
-        outbox.drop(step.txn, run.untold)
+        outbox.drop(context.txn, run.untold)
     ok, data = (
         event.status == "completed",
         pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX),
@@ -86,7 +86,7 @@ def tell(step: CommandContext, run: Run, event: RunEnded) -> Run:
         )
         ok, data = False, pack(["LimitExceeded", message, {}])
     news = _news(parent, run.id, ok, data)
-    return run._replace(untold=outbox.post(step, Say(parent.id, news.encode(), run.id)))
+    return run._replace(untold=outbox.post(context, Say(parent.id, news.encode(), run.id)))
 
 
 def _news(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
@@ -123,70 +123,70 @@ def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
     return None if data is None else Child(*unpack_record(data))
 
 
-def ask(step: CommandContext, run: Run, event: ChildRequested) -> Run:
+def ask(context: CommandContext, run: Run, event: ChildRequested) -> Run:
     """Post the message that starts a child. Each step may request only one child."""
-    parent = Parent(run.id, run.keys, event.path, not event.detached, step.index)
+    parent = Parent(run.id, run.keys, event.path, not event.detached, context.index)
     if event.id != parent.child() or not event.path or event.version < 0:
         raise UsageError(f"the child of step `{event.path}` is {parent.child()}, not {event.id}")
-    if find(step.txn, run.id, event.path) is not None:
+    if find(context.txn, run.id, event.path) is not None:
         raise UsageError(f"step `{event.path}` has asked for its child before")
-    outbox.check_room(step.txn)
+    outbox.check_room(context.txn)
     given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
     policy = commands.JOIN
     if run.keys != run.generation:
-        policy = commands.RESUME_ANEW if reuse.new_keys(step.txn, run) else commands.RESUME
+        policy = commands.RESUME_ANEW if reuse.new_keys(context.txn, run) else commands.RESUME
     begin = Begin(parent.child(), parent.encode(), event.name, event.version, given)
     begin = replace(begin, policy=policy, restored=run.restored)
-    number = outbox.post(step, begin)
+    number = outbox.post(context, begin)
     if parent.awaited or event.close != "abandon":
         child = Child(begin.run_id, event.close, parent.awaited, parent.asked, number)
-        step.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
+        context.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
     return run
 
 
-def ask_again(step: CommandContext, run_id: RunId) -> None:
+def ask_again(context: CommandContext, run_id: RunId) -> None:
     """Post the start of each open child again, unless that message is still in the outbox."""
     lost = {
         path: child
-        for path, child in open_children(step.txn, run_id)
-        if outbox.find(step.txn, child.begin) is None
+        for path, child in open_children(context.txn, run_id)
+        if outbox.find(context.txn, child.begin) is None
     }
-    run = runs.find(step.txn, run_id) if lost else None
+    run = runs.find(context.txn, run_id) if lost else None
     if run is None:
         return
-    for event in map(history.decode, runs.history(step.txn, run_id)):
+    for event in map(history.decode, runs.history(context.txn, run_id)):
         if isinstance(event, ChildRequested) and event.path in lost:
             child = lost[event.path]
             parent = Parent(run_id, run.keys, event.path, child.awaited, child.asked)
             given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
             begin = Begin(child.id, parent.encode(), event.name, event.version, given)
-            child = replace(child, begin=outbox.post(step, begin))
-            step.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
+            child = replace(child, begin=outbox.post(context, begin))
+            context.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
 
 
-def leave(step: CommandContext, run: Run, path: str) -> None:
+def leave(context: CommandContext, run: Run, path: str) -> None:
     """Apply the close policy to a child that its parent no longer awaits. The child's end will be ignored."""
-    child = find(step.txn, run.id, path)
+    child = find(context.txn, run.id, path)
     if child is None:
         return
-    step.txn.delete(keyspace.child_key(run.id, path))
+    context.txn.delete(keyspace.child_key(run.id, path))
     if child.close != "abandon":
-        outbox.close(step, child.begin, child.id, child.close)
+        outbox.close(context, child.begin, child.id, child.close)
 
 
-def leave_all(step: CommandContext, run: Run) -> None:
+def leave_all(context: CommandContext, run: Run) -> None:
     """Close all open children of a run that ends or continues as new."""
     prefix = keyspace.child_key(run.id, "")
-    for key in [key for key, _ in step.txn.scan(prefix)]:
-        leave(step, run, key[len(prefix) :].decode())
+    for key in [key for key, _ in context.txn.scan(prefix)]:
+        leave(context, run, key[len(prefix) :].decode())
 
 
-def settle(step: CommandContext, run: Run, path: str) -> None:
+def settle(context: CommandContext, run: Run, path: str) -> None:
     """Remove the record of a child that has ended, and its start message if that is still in the outbox."""
-    child = find(step.txn, run.id, path)
+    child = find(context.txn, run.id, path)
     assert child is not None, "the end of a child that is not open"
-    step.txn.delete(keyspace.child_key(run.id, path))
-    outbox.drop(step.txn, child.begin)
+    context.txn.delete(keyspace.child_key(run.id, path))
+    outbox.drop(context.txn, child.begin)
 
 
 def awaited(reader: Reader, command: commands.ChildEnded) -> bool:

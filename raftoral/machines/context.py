@@ -41,11 +41,11 @@ class CommandContext:
     origin: tuple[int, int] | None = None
 
 
-def found(step: CommandContext, run_id: RunId) -> Run:
+def found(context: CommandContext, run_id: RunId) -> Run:
     """Return a run's record; raise `Refused` if it does not exist."""
-    run = runs.find(step.txn, run_id)
+    run = runs.find(context.txn, run_id)
     if run is None:
-        raise Refused(*purged_runs.absence(step.txn, run_id))
+        raise Refused(*purged_runs.absence(context.txn, run_id))
     return run
 
 

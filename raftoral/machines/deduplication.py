@@ -33,7 +33,7 @@ def check_request(request: str) -> str:
     return request
 
 
-def once(step: CommandContext, key: bytes, request: str, change: Callable[[], Result]) -> Result:
+def once(context: CommandContext, key: bytes, request: str, change: Callable[[], Result]) -> Result:
     """Call ``change`` and return its result, or return the stored result if ``request`` was seen before.
 
     Results are stored under ``key``. Refusals are stored too, so that the duplicate of a refused request cannot
@@ -42,7 +42,7 @@ def once(step: CommandContext, key: bytes, request: str, change: Callable[[], Re
     if not check_request(request):
         return change()
     mark = blake2b(request.encode(), digest_size=16).digest()
-    stored = step.txn.get(key)
+    stored = context.txn.get(key)
     known = [] if stored is None else unpack_record(stored)
     for each, answer in known:
         if each == mark:
@@ -52,5 +52,5 @@ def once(step: CommandContext, key: bytes, request: str, change: Callable[[], Re
         result = change()
     except Refused as refused:  # Raised before anything is changed.
         result = ["refused", refused.kind, str(refused)]
-    step.txn.put(key, pack_record([*known, [mark, result]][-REQUESTS_KEPT:]))
+    context.txn.put(key, pack_record([*known, [mark, result]][-REQUESTS_KEPT:]))
     return result

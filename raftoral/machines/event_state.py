@@ -19,25 +19,25 @@ if TYPE_CHECKING:
     from raftoral.replay.history import ActivityEnded, CellSet, HeartbeatNoted, TimerStarted
 
 
-def cell_set(step: CommandContext, run: Run, event: CellSet) -> Run:
+def cell_set(context: CommandContext, run: Run, event: CellSet) -> Run:
     """Update the search index if the checkpoint is searchable."""
     if event.path in run.search:
-        search.put(step, run, event.path, event.value)
+        search.put(context, run, event.path, event.value)
     return run
 
 
-def timer_set(step: CommandContext, run: Run, event: TimerStarted) -> Run:
+def timer_set(context: CommandContext, run: Run, event: TimerStarted) -> Run:
     """Store a timer's due time."""
-    step.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
+    context.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
     return run
 
 
-def check_fired(step: CommandContext, run: Run, path: str) -> None:
+def check_fired(context: CommandContext, run: Run, path: str) -> None:
     """Raise `Refused` if the timer is not set or not yet due."""
-    due = step.txn.get(keyspace.timer_key(run.id, path))
+    due = context.txn.get(keyspace.timer_key(run.id, path))
     if due is None:
         raise Refused("stale", f"no timer `{path}` is set")
-    if keyspace.number_of(due) > step.now:
+    if keyspace.number_of(due) > context.now:
         raise Refused("early", f"timer `{path}` is not due yet")
 
 
@@ -46,20 +46,20 @@ def timer_over(txn: Transaction, run: Run, path: str) -> None:
     txn.delete(keyspace.timer_key(run.id, path))
 
 
-def attempt_failed(step: CommandContext, run: Run, event: AttemptFailed) -> Run:
+def attempt_failed(context: CommandContext, run: Run, event: AttemptFailed) -> Run:
     """Store a failure if it belongs outside the history. Any failure discards the last heartbeat."""
     data = encode(event, floats=True)
     if is_beside(data):
-        return _keep_beside(step.txn, run, event.path, [data])
-    return attempt_over(step, run, event)
+        return _keep_beside(context.txn, run, event.path, [data])
+    return attempt_over(context, run, event)
 
 
-def heartbeat_noted(step: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
+def heartbeat_noted(context: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
     """Store an attempt's latest heartbeat, keeping the previous attempt's failure."""
-    known = step.txn.get(keyspace.attempts_key(run.id, event.path))
+    known = context.txn.get(keyspace.attempts_key(run.id, event.path))
     events = [] if known is None else unpack_record(known)
     failed = [data for data in events if is_kind(data, AttemptFailed)]
-    return _keep_beside(step.txn, run, event.path, [*failed, encode(event, floats=True)])
+    return _keep_beside(context.txn, run, event.path, [*failed, encode(event, floats=True)])
 
 
 def _keep_beside(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
@@ -67,8 +67,8 @@ def _keep_beside(txn: Transaction, run: Run, path: str, events: list[bytes]) -> 
     return run._replace(beside=run.beside + 1)
 
 
-def attempt_over(step: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
+def attempt_over(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Delete the events of a step that are stored outside the history."""
     if run.beside:
-        step.txn.delete(keyspace.attempts_key(run.id, event.path))
+        context.txn.delete(keyspace.attempts_key(run.id, event.path))
     return run

@@ -93,8 +93,8 @@ class Execution:
         """
         now = max(at, runs.clock(txn))
         txn.put(keyspace.CLOCK, now.to_bytes(8, "big"))
-        step = CommandContext(txn, index, now)
-        return _apply(step, command, depth=0), step.events
+        context = CommandContext(txn, index, now)
+        return _apply(context, command, depth=0), context.events
 
     def clock(self, reader: Reader) -> Millis:
         """Return the timestamp of the last applied entry."""
@@ -146,66 +146,66 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
 }
 
 
-def _apply(step: CommandContext, data: bytes, depth: int) -> Result:
+def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
     """Apply one command. ``depth`` limits nesting: no `Many` in a `Many`, and no wrapper in a `Delivered`."""
     try:
         command = commands.decode(data)
         handler = _HANDLERS.get(type(command))
         if handler is not None:
-            return _whole(step, handler, command)
+            return _whole(context, handler, command)
         match command:
             case commands.Many(many) if depth == 0:
-                return ["ok", [_apply(step, each, depth=1) for each in many]]
+                return ["ok", [_apply(context, each, depth=1) for each in many]]
             case commands.Delivered() if depth <= 1:
-                return _delivered(step, command)
+                return _delivered(context, command)
             case commands.Legacy(inner) if depth == 0:
                 from raftoral.machines.legacy import entries  # Only migrated logs need it.
 
-                entries.apply(step, inner, _HANDLERS)
-                step.events.append(Rewritten())
+                entries.apply(context, inner, _HANDLERS)
+                context.events.append(Rewritten())
                 return ["ok"]
             case commands.By() if depth == 0:
-                return _by(step, command)
+                return _by(context, command)
             case _:
                 return ["refused", "usage", f"an execution group knows no `{command.tag}` here"]
     except UsageError as error:
         return ["refused", error.code, str(error)]
     except ReleaseTooOld as error:
-        step.events.append(Unreadable(str(error)))
+        context.events.append(Unreadable(str(error)))
         return ["refused", error.code, str(error)]
     except Refused as refused:
         return ["refused", refused.kind, str(refused)]
 
 
 def _whole(
-    step: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
+    context: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
 ) -> Result:
     """Run a handler atomically: its writes go to an overlay, which is discarded if it raises."""
-    draft = Overlay(step.txn)
-    playing = CommandContext(draft, step.index, step.now, [], step.origin)
+    draft = Overlay(context.txn)
+    playing = CommandContext(draft, context.index, context.now, [], context.origin)
     result = handler(playing, command)
-    draft.pour(step.txn)
-    step.events += playing.events
+    draft.pour(context.txn)
+    context.events += playing.events
     return result
 
 
-def _by(step: CommandContext, command: commands.By) -> Result:
+def _by(context: CommandContext, command: commands.By) -> Result:
     """Apply a command and record its sender. A refused or duplicate one emits no events and is not recorded."""
-    result = _apply(step, command.command, depth=2)
-    if result[0] == "ok" and step.events:
+    result = _apply(context, command.command, depth=2)
+    if result[0] == "ok" and context.events:
         asked = commands.decode(command.command)
         if run_id := getattr(asked, "run_id", ""):
             what = f"{asked.tag} {getattr(asked, 'name', '')}".strip()
-            audit.note_action(step, run_id, command.who, what)
+            audit.note_action(context, run_id, command.who, what)
     return result
 
 
-def _delivered(step: CommandContext, command: commands.Delivered) -> Result:
+def _delivered(context: CommandContext, command: commands.Delivered) -> Result:
     """Apply a command from another group, unless it is a late duplicate."""
-    if not outbox.take(step, command.group, command.number, command.low):
+    if not outbox.take(context, command.group, command.number, command.low):
         return ["ok", "passed"]
-    step.origin = (command.group, command.number)
+    context.origin = (command.group, command.number)
     try:
-        return _apply(step, command.command, depth=2)
+        return _apply(context, command.command, depth=2)
     finally:
-        step.origin = None
+        context.origin = None

@@ -58,23 +58,23 @@ FORK_BYTES_MAX: Final = 384 * 1024
 
 
 # ------------------------------------------------------------------ continue as new
-def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
+def restart(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     """Start the next generation of a run with a new input.
 
     The run keeps its owner, its mailboxes and the message ids that it has seen. Timers, callbacks and searchable
     checkpoints are deleted, and children are closed according to their policy.
     """
-    started = history.decode(runs.event(step.txn, run, Position(0)))
+    started = history.decode(runs.event(context.txn, run, Position(0)))
     assert isinstance(started, RunStarted), "it is the first event of each history"
     rules = max(started.rules, starting.checked_rules(rules))
-    children.leave_all(step, run)
-    clear(step, run)
-    keyspace.clear(step.txn, keyspace.again_key(run.id, ""))
+    children.leave_all(context, run)
+    clear(context, run)
+    keyspace.clear(context.txn, keyspace.again_key(run.id, ""))
     parent = children.parent_of(run.parent)
     begun = run._replace(
         generation=run.generation + 1,
         keys=run.generation + 1,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         cancel_asked=False,
         behind="",
         newest=event.newest,
@@ -85,7 +85,7 @@ def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -
             run.version,
             run.meaning_hash,
             event.input,
-            step.now,
+            context.now,
             "" if parent is None else parent.id,
             begun.generation,
             rules,
@@ -93,18 +93,18 @@ def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -
     ]
     if run.paused is not None:
         events.append(history.Paused(run.paused))
-    return store(step, run, begun, events, [step.now] * len(events))
+    return store(context, run, begun, events, [context.now] * len(events))
 
 
-def clear(step: CommandContext, run: Run) -> None:
+def clear(context: CommandContext, run: Run) -> None:
     """Delete the state that was derived from a run's history. Mailboxes are kept."""
-    search.clear(step.txn, run)
+    search.clear(context.txn, run)
     for section in (b"t/", b"k/", b"p/"):
-        keyspace.clear(step.txn, keyspace.run_prefix(run.id) + section)
+        keyspace.clear(context.txn, keyspace.run_prefix(run.id) + section)
 
 
 def store(
-    step: CommandContext,
+    context: CommandContext,
     old: Run | None,
     run: Run,
     events: Sequence[Event],
@@ -115,19 +115,19 @@ def store(
         length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
     )
     for event, at in zip(events, times, strict=True):
-        run = runs.append(step.txn, run, [encode(event, floats=True)], at)
-    runs.put(step.txn, run, old)
+        run = runs.append(context.txn, run, [encode(event, floats=True)], at)
+    runs.put(context.txn, run, old)
     if old is not None:
-        ended = retention.age(step) if old.live else old.ended_age
-        runs.keep_generation(step.txn, old, ended)
-    step.events.append(Regenerated(run))
+        ended = retention.age(context) if old.live else old.ended_age
+        runs.keep_generation(context.txn, old, ended)
+    context.events.append(Regenerated(run))
     return run
 
 
 # ------------------------------------------------------------------ retry
-def retry(step: CommandContext, command: commands.RetryRun) -> Result:
+def retry(context: CommandContext, command: commands.RetryRun) -> Result:
     """Retry a run that ended without completing, from just before the cause of its end."""
-    run = found(step, command.run_id)
+    run = found(context, command.run_id)
     if run.generation > command.generation:
         return ["ok", "retried", run.generation]
     if run.generation < command.generation:
@@ -141,13 +141,13 @@ def retry(step: CommandContext, command: commands.RetryRun) -> Result:
             f"run {run.id} is {run.status}; only a run that failed, was cancelled or terminated "
             "can be retried",
         )
-    run = _go_on(step, run, renewed=command.new_keys, thorough=command.thorough)
+    run = _go_on(context, run, renewed=command.new_keys, thorough=command.thorough)
     return ["ok", "retried", run.generation]
 
 
-def start(step: CommandContext, command: commands.StartRun) -> Result:
+def start(context: CommandContext, command: commands.StartRun) -> Result:
     """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
-    known = runs.find(step.txn, command.run_id)
+    known = runs.find(context.txn, command.run_id)
     if (
         command.policy in (RESUME, RESUME_ANEW)
         and known is not None
@@ -157,33 +157,33 @@ def start(step: CommandContext, command: commands.StartRun) -> Result:
         if known.live and known.cancel_asked:
             raise Refused("unavailable", f"run {known.id} was asked to stop, and has not ended yet")
         if not known.live and known.status != COMPLETED:
-            _go_on(step, known, renewed=command.policy == RESUME_ANEW, thorough=command.thorough)
-    result = starting.start(step, command)
+            _go_on(context, known, renewed=command.policy == RESUME_ANEW, thorough=command.thorough)
+    result = starting.start(context, command)
     if command.thorough and known is not None and not known.live and result[1] == "started":
-        scheduled_runs.announce(step, known)
+        scheduled_runs.announce(context, known)
     return result
 
 
-def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
+def _go_on(context: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
     Repeated attempts keep their idempotency keys, unless ``renewed`` is set.
     """
-    check_room(step.txn)
-    old = [history.decode(data) for data in runs.history(step.txn, run.id)]
-    times = runs.times(step.txn, run.id)
+    check_room(context.txn)
+    old = [history.decode(data) for data in runs.history(context.txn, run.id)]
+    times = runs.times(context.txn, run.id)
     cut = truncation.for_retry(old, thorough=thorough)
     for event in map(old.__getitem__, cut.dropped):
         if isinstance(event, SignalReceived | UpdateAnswered):
-            mail.put_back(step.txn, run.id, event)
+            mail.put_back(context.txn, run.id, event)
     events = [old[position] for position in cut.kept]
     dropped = map(old.__getitem__, cut.dropped)
-    reuse.remember(step, run, dropped, cut.undone, cut.handled, renewed=renewed)
-    reuse.keep_parts(step, run, old, events, cut.undone)
+    reuse.remember(context, run, dropped, cut.undone, cut.handled, renewed=renewed)
+    reuse.keep_parts(context, run, old, events, cut.undone)
     if renewed:
-        reuse.renew_keys(step, run, events)
-    clear(step, run)
-    outbox.drop(step.txn, run.untold)
+        reuse.renew_keys(context, run, events)
+    clear(context, run)
+    outbox.drop(context.txn, run.untold)
     begun = run._replace(
         generation=run.generation + 1,
         ended_at=NEVER,
@@ -191,28 +191,28 @@ def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> 
         untold=0,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
     )
-    begun = owners.housed(step, begun)
+    begun = owners.housed(context, begun)
     if begun.queue:
-        begun = in_queue(step, begun, *begun.queue[1:])
+        begun = in_queue(context, begun, *begun.queue[1:])
     for opening in truncation.open_steps(events).values():
         if isinstance(opening, ChildRequested):
-            children.ask(step, begun, opening)  # The child was closed when the run ended.
+            children.ask(context, begun, opening)  # The child was closed when the run ended.
     kept = [times[position] for position in cut.kept]
     if thorough:
-        scheduled_runs.announce(step, begun)
+        scheduled_runs.announce(context, begun)
         if not cut.takes_back:
-            _renew_limits(step, events, kept)
-    rebuild(step, begun, events)
+            _renew_limits(context, events, kept)
+    rebuild(context, begun, events)
     if cut.takes_back:
         events.append(history.CompensationsRetried())
-        kept.append(step.now)
+        kept.append(context.now)
     if begun.queue:
         events.append(history.Paused(queued_runs.reason_of(begun)))
-        kept.append(step.now)
-    return store(step, run, begun, events, kept)
+        kept.append(context.now)
+    return store(context, run, begun, events, kept)
 
 
-def _renew_limits(step: CommandContext, events: list[Event], times: list[Millis]) -> None:
+def _renew_limits(context: CommandContext, events: list[Event], times: list[Millis]) -> None:
     """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored."""
     waiting = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
@@ -221,56 +221,56 @@ def _renew_limits(step: CommandContext, events: list[Event], times: list[Millis]
             renewed_at = max(renewed_at, times[at])
         elif isinstance(event, history.CallbackOpened) and event.due and event.path in waiting:
             # The group enforces this deadline itself, so it has to be moved in the event.
-            idle = max(0, step.now - max(times[at], renewed_at))
+            idle = max(0, context.now - max(times[at], renewed_at))
             events[at] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
             is_needed = True
     if is_needed:
         events.append(history.LimitsRenewed())
-        times.append(step.now)
+        times.append(context.now)
 
 
-def rebuild(step: CommandContext, run: Run, events: Sequence[Event]) -> None:
+def rebuild(context: CommandContext, run: Run, events: Sequence[Event]) -> None:
     """Rebuild the timers, callbacks and searchable checkpoints of a history. Mail and children are not touched."""
     for event in events:
         match event:
             case history.CellSet():
-                event_state.cell_set(step, run, event)
+                event_state.cell_set(context, run, event)
             case history.TimerStarted():
-                event_state.timer_set(step, run, event)
+                event_state.timer_set(context, run, event)
             case history.TimerFired(path) | history.SignalReceived(path):
-                event_state.timer_over(step.txn, run, path)
+                event_state.timer_over(context.txn, run, path)
             case history.CallbackOpened():
-                callbacks.note_opened(step, run, event)
+                callbacks.note_opened(context, run, event)
             case history.CallbackEnded():
-                callbacks.note_done(step.txn, run, event)
+                callbacks.note_done(context.txn, run, event)
             case _:
                 pass
 
 
 # ------------------------------------------------------------------ fork
-def adopt(step: CommandContext, command: commands.Adopt) -> Result:
+def adopt(context: CommandContext, command: commands.Adopt) -> Result:
     """Fork: start a run from the first events of another."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
-    check_slot(step.txn, command.run_id)
+    check_slot(context.txn, command.run_id)
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
-    known = runs.find(step.txn, command.run_id)
+    known = runs.find(context.txn, command.run_id)
     if known is not None:
         same = (source, command.name, command.version)
         if (known.source, known.name, known.version) != same:
             raise Refused("run_conflict", f"run {known.id} exists; fork under another id")
         return ["ok", "joined", known.version]
-    check_room(step.txn)
+    check_room(context.txn)
     events = _prefix(command)
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(bare(pack(started.input, floats=True))).digest()
-    gone = purged_runs.find(step.txn, command.run_id)
+    gone = purged_runs.find(context.txn, command.run_id)
     if gone is not None:
         work = purged_runs.work_of(command.name, input_hash)
         raise taken(command.run_id, gone, same=gone.work == work)
-    retention.check_cleared(step.txn, command.run_id)
+    retention.check_cleared(context.txn, command.run_id)
     run = Run(
         command.run_id,
         command.name,
@@ -280,10 +280,10 @@ def adopt(step: CommandContext, command: commands.Adopt) -> Result:
         command.catalog_index,
         RUNNING,
         NOBODY,
-        Epoch(step.index),
+        Epoch(context.index),
         Position(0),
         0,
-        step.now,
+        context.now,
         generation=command.generation + 1,
         keys=command.generation + 1,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
@@ -293,19 +293,19 @@ def adopt(step: CommandContext, command: commands.Adopt) -> Result:
         retention=command.retention,
         id_retention=command.id_retention,
     )
-    run = owners.housed(step, run)
+    run = owners.housed(context, run)
     events[0] = started._replace(
         version=run.version,
         meaning_hash=run.meaning_hash,
-        at=step.now,
+        at=context.now,
         parent="",
         generation=run.generation,
     )
-    times = [Millis(min(at, step.now)) for at in command.times] or [step.now] * len(events)
+    times = [Millis(min(at, context.now)) for at in command.times] or [context.now] * len(events)
     if command.renews:
-        _renew_limits(step, events, times)
-    rebuild(step, run, events)
-    store(step, None, run, events, times)
+        _renew_limits(context, events, times)
+    rebuild(context, run, events)
+    store(context, None, run, events, times)
     return ["ok", "started", run.version]
 
 

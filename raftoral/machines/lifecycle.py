@@ -62,34 +62,34 @@ def check_live(run: Run) -> None:
         raise Refused("run_ended", f"run {run.id} has ended: it is {run.status}")
 
 
-def cancel(step: CommandContext, command: commands.Cancel) -> Result:
+def cancel(context: CommandContext, command: commands.Cancel) -> Result:
     """Request that a run stop: `Cancelled` is raised in its code at the next effect. Idempotent."""
-    return _asked(step, command, _cancel)
+    return _asked(context, command, _cancel)
 
 
-def _cancel(step: CommandContext, run: Run, command: commands.Cancel) -> Result:
+def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Result:
     if run.cancel_asked:
         return ["ok", "asked"]
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
     if queued_runs.waits(run):
-        _release(step, _unparked(step, run))  # Otherwise it could not end before its turn.
-        run = found(step, run.id)
-    arrive(step, run, without_fault(step, run)._replace(cancel_asked=True), event)
+        _release(context, _unparked(context, run))  # Otherwise it could not end before its turn.
+        run = found(context, run.id)
+    arrive(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
 
 
-def without_fault(step: CommandContext, run: Run) -> Run:
+def without_fault(context: CommandContext, run: Run) -> Run:
     """Return the run with its fault cleared, so that its code runs again, to continue or to clean up."""
     if not run.fault:
         return run
     status = status_of(run.owner, run.paused)
-    return run._replace(fault="", status=status, reason=run.paused or "", resumed_at=step.now)
+    return run._replace(fault="", status=status, reason=run.paused or "", resumed_at=context.now)
 
 
-def park(step: CommandContext, command: commands.Park) -> Result:
+def park(context: CommandContext, command: commands.Park) -> Result:
     """Record the bug that keeps a run's owner from continuing, or clear it."""
-    run = runs.find(step.txn, command.run_id)
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch or not run.owner:
         return ["refused", "stale", "the run has another owner"]
     reason = check_reason(command.reason)
@@ -99,38 +99,38 @@ def park(step: CommandContext, command: commands.Park) -> Result:
             status=status_of(run.owner, run.paused, reason),
             reason=reason or run.paused or "",
         )
-        runs.put(step.txn, parked, run)
-        step.events.append(Parked(parked))
+        runs.put(context.txn, parked, run)
+        context.events.append(Parked(parked))
     return ["ok", reason]
 
 
-def terminate(step: CommandContext, command: commands.Terminate) -> Result:
+def terminate(context: CommandContext, command: commands.Terminate) -> Result:
     """End a run immediately."""
-    return _asked(step, command, _terminate)
+    return _asked(context, command, _terminate)
 
 
-def _terminate(step: CommandContext, run: Run, command: commands.Terminate) -> Result:
+def _terminate(context: CommandContext, run: Run, command: commands.Terminate) -> Result:
     if run.status == TERMINATED:
         return ["ok", TERMINATED]
     check_live(run)
     failure: Value = ["Terminated", check_reason(command.reason), {}]
-    finish(step, run, history.RunEnded(TERMINATED, failure))
+    finish(context, run, history.RunEnded(TERMINATED, failure))
     return ["ok", TERMINATED]
 
 
-def skip(step: CommandContext, command: commands.SkipStep) -> Result:
+def skip(context: CommandContext, command: commands.SkipStep) -> Result:
     """Skip a compensation that will never succeed. The workflow continues as if it had succeeded."""
-    return _asked(step, command, _skip)
+    return _asked(context, command, _skip)
 
 
-def _skip(step: CommandContext, run: Run, command: commands.SkipStep) -> Result:
+def _skip(context: CommandContext, run: Run, command: commands.SkipStep) -> Result:
     check_live(run)
     path, reason = command.step, check_reason(command.reason)
     if not path.startswith(UNDO):
         raise UsageError(
             f"only a compensation can be skipped; that of step `{path}` is `{UNDO}{path}`"
         )
-    events = [history.decode(data) for data in runs.history(step.txn, run.id)]
+    events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     done = path.removeprefix(UNDO)
     if not any(isinstance(event, history.ActivityEnded) and event.path == done for event in events):
         raise UsageError(f"run {run.id} has not done a step `{done}`, so there is nothing to skip")
@@ -138,16 +138,16 @@ def _skip(step: CommandContext, run: Run, command: commands.SkipStep) -> Result:
         raise UsageError(
             f"run {run.id} does not try `{path}` any more, so there is nothing to skip"
         )
-    arrive(step, run, run, history.StepSkipped(path, reason))
+    arrive(context, run, run, history.StepSkipped(path, reason))
     return ["ok", "skipped"]
 
 
-def pause(step: CommandContext, command: commands.Pause) -> Result:
+def pause(context: CommandContext, command: commands.Pause) -> Result:
     """Stop the owner from starting new steps. Steps in flight are still settled."""
-    return _asked(step, command, _pause)
+    return _asked(context, command, _pause)
 
 
-def _pause(step: CommandContext, run: Run, command: commands.Pause) -> Result:
+def _pause(context: CommandContext, run: Run, command: commands.Pause) -> Result:
     check_live(run)
     separate = command.separate and bool(run.queue)
     withdraws = separate and queued_runs.waits(run)
@@ -155,54 +155,58 @@ def _pause(step: CommandContext, run: Run, command: commands.Pause) -> Result:
         return ["ok", PAUSED]
     reason = check_reason(command.reason)
     if withdraws:
-        queued_runs.leave(step, run)
-    _hold(step, run, run._replace(user_paused=separate, needs_permit=withdraws), reason)
+        queued_runs.leave(context, run)
+    _hold(context, run, run._replace(user_paused=separate, needs_permit=withdraws), reason)
     return ["ok", PAUSED]
 
 
-def _hold(step: CommandContext, old: Run, run: Run, reason: str) -> None:
+def _hold(context: CommandContext, old: Run, run: Run, reason: str) -> None:
     paused = run._replace(
         paused=reason,
         status=status_of(run.owner, reason, run.fault),
         reason=reason if run.owner and not run.fault else run.reason,
     )
-    arrive(step, old, paused, history.Paused(reason))
+    arrive(context, old, paused, history.Paused(reason))
 
 
-def resume(step: CommandContext, command: commands.Resume) -> Result:
+def resume(context: CommandContext, command: commands.Resume) -> Result:
     """Lift a pause. A run that waits in its queue, and was not paused by a user, starts ahead of its turn."""
-    if step.origin is not None:
-        run = found(step, command.run_id)
+    if context.origin is not None:
+        run = found(context, command.run_id)
         if run.user_paused or run.needs_permit:
             # A grant from a node that has not yet seen the end of the upgrade.
-            return grant(step, commands.Grant(run.id, command.request))
-    return _asked(step, command, _resume)
+            return grant(context, commands.Grant(run.id, command.request))
+    return _asked(context, command, _resume)
 
 
-def _resume(step: CommandContext, run: Run, _command: commands.Resume) -> Result:
+def _resume(context: CommandContext, run: Run, _command: commands.Resume) -> Result:
     check_live(run)
     if queued_runs.is_withdrawn(run) and not run.cancel_asked:
-        place = queued_runs.ask(step, run, *run.queue[1:]).queue
-        run = _unparked(step, run)
-        _hold(step, run, run._replace(queue=place, user_paused=False), queued_runs.reason_of(run))
+        place = queued_runs.ask(context, run, *run.queue[1:]).queue
+        run = _unparked(context, run)
+        _hold(
+            context, run, run._replace(queue=place, user_paused=False), queued_runs.reason_of(run)
+        )
         return ["ok", status_of(run.owner, queued_runs.reason_of(run))]
     return [
         "ok",
-        _release(step, _unparked(step, run, confirm=restored_runs.is_confirmed_by_resume(run))),
+        _release(
+            context, _unparked(context, run, confirm=restored_runs.is_confirmed_by_resume(run))
+        ),
     ]
 
 
-def _unparked(step: CommandContext, run: Run, *, confirm: bool = False) -> Run:
+def _unparked(context: CommandContext, run: Run, *, confirm: bool = False) -> Run:
     """Unpark a run so that its code is tried again: it may just have been slow. ``confirm`` clears `Run.restored`."""
     if not (run.fault or confirm):
         return run
-    tried = without_fault(step, run)._replace(restored=run.restored and not confirm)
-    runs.put(step.txn, tried, run)
-    step.events.append(Parked(tried))
+    tried = without_fault(context, run)._replace(restored=run.restored and not confirm)
+    runs.put(context.txn, tried, run)
+    context.events.append(Parked(tried))
     return tried
 
 
-def _release(step: CommandContext, run: Run) -> str:
+def _release(context: CommandContext, run: Run) -> str:
     """Lift both a user's pause and the wait in a queue; return the run's new status."""
     if run.paused is None:
         return run.status
@@ -213,30 +217,30 @@ def _release(step: CommandContext, run: Run) -> str:
         status=status_of(run.owner, None, run.fault),
         reason=run.fault if run.owner else run.reason,
     )
-    arrive(step, run, resumed, history.Resumed())
+    arrive(context, run, resumed, history.Resumed())
     return resumed.status
 
 
-def grant(step: CommandContext, command: commands.Grant) -> Result:
+def grant(context: CommandContext, command: commands.Grant) -> Result:
     """Start a run that waits for this permit, or release the permit if the run no longer needs it."""
-    run = found(step, command.run_id)
+    run = found(context, command.run_id)
     if not run.live or queued_runs.is_withdrawn(run) or run.queue[:1] != (command.session,):
         # A late duplicate of the request may have reached the queue after the run left it.
-        queued_runs.leave(step, run, command.session)
+        queued_runs.leave(context, run, command.session)
         return ["ok", "returned"]
-    return ["ok", _release(step, run) if queued_runs.waits(run) else run.status]
+    return ["ok", _release(context, run) if queued_runs.waits(run) else run.status]
 
 
 def _asked(
-    step: CommandContext, command: C, change: Callable[[CommandContext, Run, C], Result]
+    context: CommandContext, command: C, change: Callable[[CommandContext, Run, C], Result]
 ) -> Result:
     """Look up the run and apply ``change`` to it, at most once per request id."""
-    run = found(step, command.run_id)
+    run = found(context, command.run_id)
     key = keyspace.requests_key(run.id)
-    return deduplication.once(step, key, command.request, lambda: change(step, run, command))
+    return deduplication.once(context, key, command.request, lambda: change(context, run, command))
 
 
-def child_done(step: CommandContext, command: commands.ChildEnded) -> Result:
+def child_done(context: CommandContext, command: commands.ChildEnded) -> Result:
     """Append a child's end to its parent's history. It is ignored if the parent no longer awaits it.
 
     The result is ok in both cases, since the child's group need not send the message again.
@@ -247,9 +251,9 @@ def child_done(step: CommandContext, command: commands.ChildEnded) -> Result:
         history.check(event)
     except CorruptionError as error:
         raise UsageError(str(error)) from None
-    run = runs.find(step.txn, command.parent_id)
-    if run is None or not run.live or not children.awaited(step.txn, command):
+    run = runs.find(context.txn, command.parent_id)
+    if run is None or not run.live or not children.awaited(context.txn, command):
         return ["ok", "dropped"]
-    children.settle(step, run, command.path)
-    arrive(step, run, run, event)
+    children.settle(context, run, command.path)
+    arrive(context, run, run, event)
     return ["ok", "told"]

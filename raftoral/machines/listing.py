@@ -140,9 +140,9 @@ def counts(reader: Reader) -> Counts:
     return Counts(by_status, outbox.count(reader), of("schedules"))
 
 
-def count_more(step: CommandContext, command: CountRuns) -> Result:
+def count_more(context: CommandContext, command: CountRuns) -> Result:
     """Count the next batch of runs after the cursor; see `raftoral.machines.counters`."""
-    txn, prefix = step.txn, keyspace.LISTS + keyspace.EVERYTHING
+    txn, prefix = context.txn, keyspace.LISTS + keyspace.EVERYTHING
     cursor = txn.get(counters.CURSOR) or prefix
     if cursor != counters.ALL:
         limit = max(1, min(command.limit, 10_000))

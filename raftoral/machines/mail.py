@@ -61,22 +61,22 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 
 
 # ------------------------------------------------------------------ delivering
-def signal(step: CommandContext, command: commands.Signal) -> Result:
+def signal(context: CommandContext, command: commands.Signal) -> Result:
     """Add a signal to its mailbox, unless it is a duplicate."""
-    run = found(step, command.run_id)
-    if step.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
+    run = found(context, command.run_id)
+    if context.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
         return ["ok", "seen"]
-    _deliver(step, run, SIGNAL, command.name, command.signal_id, command.payload)
+    _deliver(context, run, SIGNAL, command.name, command.signal_id, command.payload)
     return ["ok", "delivered"]
 
 
-def update(step: CommandContext, command: commands.Update) -> Result:
+def update(context: CommandContext, command: commands.Update) -> Result:
     """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
-    run = found(step, command.run_id)
-    if step.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
-        _deliver(step, run, UPDATE, command.name, command.update_id, command.payload)
+    run = found(context, command.run_id)
+    if context.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
+        _deliver(context, run, UPDATE, command.name, command.update_id, command.payload)
         return ["ok", "delivered"]
-    told = _answer(step.txn, run, command.update_id)
+    told = _answer(context.txn, run, command.update_id)
     if told is not None:
         return ["ok", "answered", *told]
     if not run.live:
@@ -85,7 +85,7 @@ def update(step: CommandContext, command: commands.Update) -> Result:
 
 
 def _deliver(
-    step: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
+    context: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
 ) -> None:
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended; it takes no more {kind.noun}s")
@@ -94,17 +94,17 @@ def _deliver(
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
     check_sealed(run, canonical(payload, f"the payload of a {kind.noun}"))
     count_key = kind.count_key(run.id, name)
-    number = keyspace.number_of(step.txn.get(count_key))
-    if number - _oldest_number(step.txn, run.id, kind, name, number) >= MAILBOX_MAX:
+    number = keyspace.number_of(context.txn.get(count_key))
+    if number - _oldest_number(context.txn, run.id, kind, name, number) >= MAILBOX_MAX:
         raise Refused(
             "limit_exceeded",
             f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} {kind.noun}s that it has "
             "not taken; wait until it takes some",
         )
-    step.txn.put(count_key, keyspace.u64(number + 1))
-    step.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
-    step.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
-    step.events.append(Signalled(run.id, name))
+    context.txn.put(count_key, keyspace.u64(number + 1))
+    context.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
+    context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
+    context.events.append(Signalled(run.id, name))
 
 
 def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:
@@ -115,36 +115,36 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 
 
 # ------------------------------------------------------------------ receiving
-def take(step: CommandContext, run: Run, event: SignalReceived) -> None:
+def take(context: CommandContext, run: Run, event: SignalReceived) -> None:
     """Remove a received signal from its mailbox; refuse unless it is the oldest."""
-    _remove_oldest(step.txn, run.id, SIGNAL, event.signal_id, event.value)
+    _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 
-def answer(step: CommandContext, run: Run, event: UpdateAnswered) -> None:
+def answer(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
     """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
-    name, number = _remove_oldest(step.txn, run.id, UPDATE, event.update_id, event.value)
+    name, number = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
     data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
     key = UPDATE.seen_key(run.id, event.update_id)
-    step.txn.put(key, pack_record([name, number, event.ok, data]))
-    step.events.append(Answered(run.id, event.update_id))
+    context.txn.put(key, pack_record([name, number, event.ok, data]))
+    context.events.append(Answered(run.id, event.update_id))
 
 
-def set_aside(step: CommandContext, command: commands.SetAside) -> Result:
+def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
-    run = found(step, command.run_id)
+    run = found(context, command.run_id)
     if not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
-    seen = step.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
+    seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     key = SIGNAL.mail_key(run.id, name, number)
-    waiting = step.txn.get(key)
+    waiting = context.txn.get(key)
     if waiting is None or unpack_record(waiting)[0] != command.signal_id:
         return ["ok", "taken"]
-    step.txn.delete(key)
-    record = [name, unpack_record(waiting)[1], command.reason[:REASON_LENGTH_MAX], step.now]
-    step.txn.put(_aside_prefix(run.id) + command.signal_id.encode(), pack_record(record))
+    context.txn.delete(key)
+    record = [name, unpack_record(waiting)[1], command.reason[:REASON_LENGTH_MAX], context.now]
+    context.txn.put(_aside_prefix(run.id) + command.signal_id.encode(), pack_record(record))
     text = f"signal {name} ({command.signal_id}) does not fit and was set aside: {command.reason}"
-    step.events += [Warned(run.id, text), Signalled(run.id, name)]
+    context.events += [Warned(run.id, text), Signalled(run.id, name)]
     return ["ok", "aside"]
 
 

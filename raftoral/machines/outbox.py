@@ -89,13 +89,13 @@ def _decode(data: bytes) -> Message:
 
 
 # ------------------------------------------------------------------ the sender's side
-def post(step: CommandContext, message: Message) -> int:
+def post(context: CommandContext, message: Message) -> int:
     """Add a message and return its number, which is never 0."""
-    number = keyspace.number_of(step.txn.get(keyspace.LAST_MESSAGE)) + 1
-    step.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(number))
-    step.txn.put(keyspace.message_key(number), encode(message))
-    keyspace.add(step.txn, "outbox", 1)
-    step.events.append(OutboxGrew(number))
+    number = keyspace.number_of(context.txn.get(keyspace.LAST_MESSAGE)) + 1
+    context.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(number))
+    context.txn.put(keyspace.message_key(number), encode(message))
+    keyspace.add(context.txn, "outbox", 1)
+    context.events.append(OutboxGrew(number))
     return number
 
 
@@ -119,38 +119,38 @@ def check_room(reader: Reader) -> None:
         )
 
 
-def close(step: CommandContext, number: int, run_id: RunId, how: str) -> None:
+def close(context: CommandContext, number: int, run_id: RunId, how: str) -> None:
     """Cancel or terminate the run that message ``number`` starts, deferring that until it has started."""
     key = keyspace.message_key(number)
-    data = step.txn.get(key)
+    data = context.txn.get(key)
     if data is None:
-        _post_close(step, run_id, how)
+        _post_close(context, run_id, how)
         return
     begin = _decode(data)
     assert isinstance(begin, Begin), "a run is begun by another message"
-    step.txn.put(key, encode(replace(begin, then=how)))
+    context.txn.put(key, encode(replace(begin, then=how)))
 
 
-def _post_close(step: CommandContext, run_id: RunId, how: str) -> None:
+def _post_close(context: CommandContext, run_id: RunId, how: str) -> None:
     kind = commands.Terminate if how == TERMINATE else commands.Cancel
-    post(step, Say(run_id, kind(run_id, CLOSED).encode()))
+    post(context, Say(run_id, kind(run_id, CLOSED).encode()))
 
 
-def done(step: CommandContext, command: commands.OutboxDone) -> list[Any]:
+def done(context: CommandContext, command: commands.OutboxDone) -> list[Any]:
     """Remove handled messages. The result is the number removed."""
     removed = 0
     for number in command.numbers:
-        message = drop(step.txn, number)
+        message = drop(context.txn, number)
         match message:
             case None:
                 continue
             case Begin(run_id, parent, then=then) if then:
-                if not _asked_again(step.txn, parent, run_id):
-                    _post_close(step, run_id, then)
+                if not _asked_again(context.txn, parent, run_id):
+                    _post_close(context, run_id, then)
             case Say(about=about) if about:
-                run = runs.find(step.txn, RunId(about))
+                run = runs.find(context.txn, RunId(about))
                 if run is not None and run.untold == number:
-                    runs.put(step.txn, run._replace(untold=0), run)
+                    runs.put(context.txn, run._replace(untold=0), run)
             case _:
                 pass
         removed += 1
@@ -194,53 +194,53 @@ def count(reader: Reader) -> int:
 
 
 # ------------------------------------------------------------------ the receiver's side
-def take(step: CommandContext, group: int, number: int, low: int) -> bool:
+def take(context: CommandContext, group: int, number: int, low: int) -> bool:
     """Advance the watermark of ``group``; return False if message ``number`` is below it, and so a duplicate."""
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")
-    if number < keyspace.number_of(step.txn.get(keyspace.expected_key(group))):
+    if number < keyspace.number_of(context.txn.get(keyspace.expected_key(group))):
         return False
-    pass_to(step, group, low)
+    pass_to(context, group, low)
     return True
 
 
-def passed(step: CommandContext, command: commands.Passed) -> list[Any]:
+def passed(context: CommandContext, command: commands.Passed) -> list[Any]:
     """Advance another group's watermark."""
-    pass_to(step, command.group, command.low)
+    pass_to(context, command.group, command.low)
     return ["ok"]
 
 
-def pass_to(step: CommandContext, group: int, low: int) -> None:
+def pass_to(context: CommandContext, group: int, low: int) -> None:
     """Raise the watermark of ``group`` to ``low``, and release the runs that its earlier messages started."""
     key = keyspace.expected_key(group)
-    if low > keyspace.number_of(step.txn.get(key)):
-        step.txn.put(key, keyspace.u64(low))
-    _let_go(step, group)
+    if low > keyspace.number_of(context.txn.get(key)):
+        context.txn.put(key, keyspace.u64(low))
+    _let_go(context, group)
 
 
-def let_go(step: CommandContext) -> None:
+def let_go(context: CommandContext) -> None:
     """Release more runs whose start messages cannot arrive again. One call may not release all of them."""
-    for group in [keyspace.number_of(key[2:]) for key, _ in step.txn.scan(keyspace.EXPECTED)]:
-        _let_go(step, group)
+    for group in [keyspace.number_of(key[2:]) for key, _ in context.txn.scan(keyspace.EXPECTED)]:
+        _let_go(context, group)
 
 
-def _let_go(step: CommandContext, group: int) -> None:
-    expected = keyspace.number_of(step.txn.get(keyspace.expected_key(group)))
+def _let_go(context: CommandContext, group: int) -> None:
+    expected = keyspace.number_of(context.txn.get(keyspace.expected_key(group)))
     end = keyspace.began_key(group, expected, "")
-    began = islice(step.txn.scan(keyspace.began_prefix(group)), RELEASED_AT_ONCE)
+    began = islice(context.txn.scan(keyspace.began_prefix(group)), RELEASED_AT_ONCE)
     for key in [key for key, _ in began if key < end]:
-        step.txn.delete(key)
-        run = runs.find(step.txn, RunId(key[18:].decode()))
+        context.txn.delete(key)
+        run = runs.find(context.txn, RunId(key[18:].decode()))
         if run is not None and run.origin == (group, keyspace.number_of(key[10:18])):
-            runs.put(step.txn, run._replace(origin=()), run)
+            runs.put(context.txn, run._replace(origin=()), run)
 
 
-def begun(step: CommandContext, run: Run) -> Run:
+def begun(context: CommandContext, run: Run) -> Run:
     """Return the run with its start message as ``origin``, which prevents a purge while duplicates may arrive."""
-    if step.origin is None or run.origin >= step.origin:
+    if context.origin is None or run.origin >= context.origin:
         return run
     if run.origin:
         group, number = run.origin
-        step.txn.delete(keyspace.began_key(group, number, run.id))
-    step.txn.put(keyspace.began_key(*step.origin, run.id), b"")
-    return run._replace(origin=step.origin)
+        context.txn.delete(keyspace.began_key(group, number, run.id))
+    context.txn.put(keyspace.began_key(*context.origin, run.id), b"")
+    return run._replace(origin=context.origin)

@@ -60,81 +60,81 @@ def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
     return [] if data is None else unpack_record(data)
 
 
-def own_slots(step: CommandContext, command: commands.OwnSlots) -> Result:
+def own_slots(context: CommandContext, command: commands.OwnSlots) -> Result:
     """Store the slots that the group owns."""
     if len(command.bitmap) != SLOTS // 8:
         raise UsageError(f"a slot map has {SLOTS // 8} bytes, not {len(command.bitmap)}")
-    step.txn.put(runs.SLOT_MAP, command.bitmap)
+    context.txn.put(runs.SLOT_MAP, command.bitmap)
     return ["ok"]
 
 
-def publish(step: CommandContext, command: commands.Publish) -> Result:
+def publish(context: CommandContext, command: commands.Publish) -> Result:
     """Mark a member as up, and assign it the parked runs that have no owner."""
     if command.node == NOBODY:
         raise UsageError("node 0 is nobody")
-    known = runs.members(step.txn)
+    known = runs.members(context.txn)
     if known.get(command.node) == (command.incarnation, True):
         return ["ok", "known"]
-    former, stopping = known.get(command.node, ("",))[0], is_stopping(step.txn, command.node)
+    former, stopping = known.get(command.node, ("",))[0], is_stopping(context.txn, command.node)
     if former != command.incarnation:
-        start = [step.index, step.now]
+        start = [context.index, context.now]
         if stopping or (command.stopped and command.stopped == former):
             start.append(True)
-        starts = [*_starts(step.txn, command.node), start][-LOSSES_KEPT:]
-        step.txn.put(keyspace.starts_key(command.node), pack_record(starts))
+        starts = [*_starts(context.txn, command.node), start][-LOSSES_KEPT:]
+        context.txn.put(keyspace.starts_key(command.node), pack_record(starts))
     if stopping:
-        step.txn.delete(keyspace.stopping_key(command.node))
+        context.txn.delete(keyspace.stopping_key(command.node))
     known[command.node] = (command.incarnation, True)
-    _store_members(step.txn, known)
-    _store_lacking(step.txn, [each for each in _lacking(step.txn) if each[0] != command.node])
-    for run_id in list(runs.parked_ids(step.txn)):
-        run = runs.find(step.txn, run_id)
+    _store_members(context.txn, known)
+    _store_lacking(context.txn, [each for each in _lacking(context.txn) if each[0] != command.node])
+    for run_id in list(runs.parked_ids(context.txn)):
+        run = runs.find(context.txn, run_id)
         if run is not None and not run.owner:
-            _assign(step, run_id, command.node)
+            _assign(context, run_id, command.node)
     return ["ok", "published"]
 
 
-def take_over(step: CommandContext, command: commands.TakeOver) -> Result:
+def take_over(context: CommandContext, command: commands.TakeOver) -> Result:
     """Mark a member as down, and spread a batch of its runs over the members that are up."""
     if command.lost == NOBODY:
         raise UsageError("node 0 is nobody")
-    known = runs.members(step.txn)
+    known = runs.members(context.txn)
     if command.lost in known:
         incarnation = known[command.lost][0]
         if command.incarnation and command.incarnation != incarnation:
             return ["refused", "stale", "that member has restarted"]
         known[command.lost] = (incarnation, False)
-        _store_members(step.txn, known)
+        _store_members(context.txn, known)
         if command.planned:
-            step.txn.put(keyspace.stopping_key(command.lost), b"")
+            context.txn.put(keyspace.stopping_key(command.lost), b"")
     # The proposer's list may be stale, and a run assigned to a member that is down would be stuck there.
     heirs = [node for node in command.members if known.get(node, ("", False))[1]]
-    moved = list(islice(runs.owned_ids(step.txn, command.lost), command.limit))
+    moved = list(islice(runs.owned_ids(context.txn, command.lost), command.limit))
     for run_id in moved:
-        _assign(step, run_id, home_of(run_id, heirs), lost=True)
+        _assign(context, run_id, home_of(run_id, heirs), lost=True)
     return ["ok", len(moved)]
 
 
-def hand_over(step: CommandContext, command: commands.HandOver) -> Result:
+def hand_over(context: CommandContext, command: commands.HandOver) -> Result:
     """Move a run to the given member, or else to a member that has not yet refused it."""
-    run = runs.find(step.txn, command.run_id)
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
     if command.to:
-        if command.to not in runs.members_up(step.txn):
+        if command.to not in runs.members_up(context.txn):
             return ["refused", "stale", "that member is not up"]
-        _assign(step, run.id, command.to, lost=command.cut, on_purpose=command.planned)
+        _assign(context, run.id, command.to, lost=command.cut, on_purpose=command.planned)
         return ["ok", command.to]
     if command.lacks and run.owner:
-        lacking = _lacking(step.txn)
+        lacking = _lacking(context.txn)
         entry = [run.owner, run.name, run.version]
         if entry not in lacking:
-            _store_lacking(step.txn, [*lacking, entry][-LACKING_MAX:])
+            _store_lacking(context.txn, [*lacking, entry][-LACKING_MAX:])
     refused = tuple(dict.fromkeys((*run.refused, *filter(None, (run.owner,)))))
-    able = [node for node in runs.members_up(step.txn) if node not in refused]
+    able = [node for node in runs.members_up(context.txn) if node not in refused]
     home = home_of(run.id, able)
     _assign(
-        step,
+        context,
         run.id,
         home,
         reason=command.reason,
@@ -145,24 +145,24 @@ def hand_over(step: CommandContext, command: commands.HandOver) -> Result:
     return ["ok", home]
 
 
-def migrate(step: CommandContext, command: commands.Migrate) -> Result:
+def migrate(context: CommandContext, command: commands.Migrate) -> Result:
     """Switch a run to another version, which its owner has checked against the history."""
-    run = runs.find(step.txn, command.run_id)
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or (run.epoch, run.chain) != (command.epoch, command.chain):
         return ["refused", "stale", "the run has gone on, or has another owner"]
-    new = without_fault(step, run)._replace(
+    new = without_fault(context, run)._replace(
         version=command.version,
         meaning_hash=command.meaning_hash,
         catalog_index=command.catalog_index,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         refused=(),
         # Attempts are counted from the losses, so keep those from before this epoch.
-        losses=losses(step.txn, run),
-        planned=planned_losses(step.txn, run),
+        losses=losses(context.txn, run),
+        planned=planned_losses(context.txn, run),
         newest=False,
     )
-    runs.put(step.txn, new, run)
-    step.events.append(Regenerated(new))
+    runs.put(context.txn, new, run)
+    context.events.append(Regenerated(new))
     return ["ok", command.version]
 
 
@@ -190,12 +190,12 @@ def _store_lacking(txn: Transaction, lacking: list[list[Any]]) -> None:
         txn.delete(keyspace.LACKING)
 
 
-def housed(step: CommandContext, run: Run) -> Run:
+def housed(context: CommandContext, run: Run) -> Run:
     """Return a retried or forked run with an owner, a new epoch and the matching status."""
-    owner = home_of(run.id, runs.members_up(step.txn))
+    owner = home_of(run.id, runs.members_up(context.txn))
     return run._replace(
         owner=owner,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         refused=(),
         status=status_of(owner, run.paused),
         reason="" if owner else NOBODY_YET,
@@ -203,7 +203,7 @@ def housed(step: CommandContext, run: Run) -> Run:
 
 
 def _assign(
-    step: CommandContext,
+    context: CommandContext,
     run_id: RunId,
     owner: NodeId,
     *,
@@ -216,25 +216,25 @@ def _assign(
 
     ``lost`` means that the previous owner's attempts in flight are lost.
     """
-    run = runs.find(step.txn, run_id)
+    run = runs.find(context.txn, run_id)
     assert run is not None, "an index names a run that is not there"
-    known, planned = losses(step.txn, run), planned_losses(step.txn, run)
+    known, planned = losses(context.txn, run), planned_losses(context.txn, run)
     if lost:
-        now = Millis(max(step.now, known[-1] + 1)) if known else step.now
+        now = Millis(max(context.now, known[-1] + 1)) if known else context.now
         known = (*known, now)[-LOSSES_KEPT:]
-        if on_purpose or is_stopping(step.txn, run.owner):
+        if on_purpose or is_stopping(context.txn, run.owner):
             planned = (*planned, now)
     new = run._replace(
         owner=owner,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         refused=refused,
         status=status_of(owner, run.paused, run.fault),
         reason=(run.fault or run.paused or "") if owner else reason or run.fault or NOBODY_YET,
         losses=known,
         planned=tuple(at for at in planned if at in known),
     )
-    runs.put(step.txn, new, run)
-    step.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))
+    runs.put(context.txn, new, run)
+    context.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))
 
 
 def _store_members(txn: Transaction, known: dict[NodeId, tuple[str, bool]]) -> None:

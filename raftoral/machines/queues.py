@@ -83,30 +83,30 @@ class _Ticket(NamedTuple):
 
 
 # ------------------------------------------------------------------ commands
-def put(step: CommandContext, command: commands.PutQueue) -> Result:
+def put(context: CommandContext, command: commands.PutQueue) -> Result:
     """Set a queue's limits. Limits declared by code apply only if they differ from the previous declaration."""
     name = check_key(command.queue)
-    check_slot(step.txn, name)
+    check_slot(context.txn, name)
     limits = Limits(command.concurrency, command.rate, Millis(command.per), command.per_key)
     limits.check()
 
     def change() -> Result:
-        queue = find(step.txn, name) or Queue(name)
+        queue = find(context.txn, name) or Queue(name)
         if command.declared:
             if queue.declared == limits:
                 return ["ok", "known"]
             queue = queue._replace(declared=limits)
-        queue = _keep_begins(step, queue._replace(limits=limits))
-        _store(step, queue)
-        for lane in [key[-_LANE_BYTES:] for key, _ in step.txn.scan(_of(b"l", name))]:
-            _look_at(step, queue, lane, 0)
-        _grant(step, [name])
+        queue = _keep_begins(context, queue._replace(limits=limits))
+        _store(context, queue)
+        for lane in [key[-_LANE_BYTES:] for key, _ in context.txn.scan(_of(b"l", name))]:
+            _look_at(context, queue, lane, 0)
+        _grant(context, [name])
         return ["ok", "set"]
 
-    return once(step, _of(b"g", name), command.request, change)
+    return once(context, _of(b"g", name), command.request, change)
 
 
-def ask(step: CommandContext, command: commands.AskPermits) -> Result:
+def ask(context: CommandContext, command: commands.AskPermits) -> Result:
     """Apply one turn of a session: release some permits and request others.
 
     The result lists the calls that hold a permit: among those requested in this turn, or among all of the
@@ -124,129 +124,137 @@ def ask(step: CommandContext, command: commands.AskPermits) -> Result:
     )
     if {len(command.asks)} != set(map(len, columns)):
         raise UsageError("each call that asks has a queue, a key, a priority and an age")
-    known = session(step.txn, name)
+    known = session(context.txn, name)
     if known is None and command.turn != 1:
         return ["ok", "ended"]
     if known is None or known.turn < command.turn:
         record = pack_record([command.node, command.turn, command.run_id])
-        step.txn.put(_session_key(name), record)
-        changed = [_leave(step, name, number) for number in command.back]
+        context.txn.put(_session_key(name), record)
+        changed = [_leave(context, name, number) for number in command.back]
         for number, *place in zip(command.asks, *columns, strict=True):
-            changed.append(_enter(step, name, number, *place))
+            changed.append(_enter(context, name, number, *place))
         for each in command.ended:
-            changed += _end(step, each)
-        _grant(step, changed)
-    step.events.append(QueuesUsed())
-    held = [each for each in command.asks if step.txn.get(_HELD + _call(name, each)) is not None]
+            changed += _end(context, each)
+        _grant(context, changed)
+    context.events.append(QueuesUsed())
+    held = [each for each in command.asks if context.txn.get(_HELD + _call(name, each)) is not None]
     if not command.asks:
-        held = _numbers(step.txn, _HELD, name)
+        held = _numbers(context.txn, _HELD, name)
     others = [
         each.name
-        for each in (sessions(step.txn) if command.turn == 1 and command.node else ())
+        for each in (sessions(context.txn) if command.turn == 1 and command.node else ())
         if each.node == command.node and each.name != name
     ]
     return ["ok", held, others]
 
 
-def tend(step: CommandContext, command: commands.TendQueues) -> Result:
+def tend(context: CommandContext, command: commands.TendQueues) -> Result:
     """End the given sessions unless they have had a newer turn, and grant what the rate limits now allow."""
     if len(command.sessions) != len(command.turns):
         raise UsageError("each session has a turn")
-    changed = [queue.name for queue in queues(step.txn) if queue.waiting]
+    changed = [queue.name for queue in queues(context.txn) if queue.waiting]
     for name, turn in zip(command.sessions, command.turns, strict=True):
-        known = session(step.txn, name)
+        known = session(context.txn, name)
         if known is not None and known.turn == turn:
-            changed += _end(step, name)
-    _grant(step, changed)
+            changed += _end(context, name)
+    _grant(context, changed)
     return ["ok"]
 
 
 # ------------------------------------------------------------------ sessions and their calls
 def _enter(
-    step: CommandContext, session: str, number: int, queue: str, key: str, priority: int, since: int
+    context: CommandContext,
+    session: str,
+    number: int,
+    queue: str,
+    key: str,
+    priority: int,
+    since: int,
 ) -> str:
     """Enqueue a call; return the name of its queue."""
     check_key(queue)
-    check_slot(step.txn, queue)
+    check_slot(context.txn, queue)
     call = _call(session, number)
-    if priority > 255 or any(step.txn.get(each + call) for each in (_WAITING, _HELD)):
+    if priority > 255 or any(context.txn.get(each + call) for each in (_WAITING, _HELD)):
         raise UsageError("a priority is a small number, and each call of a session has its own")
     lane = blake2b(key.encode(), digest_size=_LANE_BYTES).digest() if key else _NO_KEY
     order = bytes([priority]) + keyspace.u64(since) + call
-    step.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
-    step.txn.put(_of(b"w", queue) + lane + order, b"")
-    known = find(step.txn, queue) or Queue(queue)
+    context.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
+    context.txn.put(_of(b"w", queue) + lane + order, b"")
+    known = find(context.txn, queue) or Queue(queue)
     known = known._replace(waiting=known.waiting + 1)
-    _store(step, known)
-    _look_at(step, known, lane, 0)
+    _store(context, known)
+    _look_at(context, known, lane, 0)
     return queue
 
 
-def _leave(step: CommandContext, session: str, number: int) -> str:
+def _leave(context: CommandContext, session: str, number: int) -> str:
     """Remove a call, whether it waits or holds a permit; return its queue's name, or "" for an unknown call."""
     call = _call(session, number)
-    held = step.txn.get(_HELD + call)
-    data = held or step.txn.get(_WAITING + call)
+    held = context.txn.get(_HELD + call)
+    data = held or context.txn.get(_WAITING + call)
     if data is None:
         return ""
     ticket = _Ticket(*unpack_record(data))
-    queue = find(step.txn, ticket.queue)
+    queue = find(context.txn, ticket.queue)
     assert queue is not None, "a call waits in a queue that is not there"
     if held:
-        step.txn.delete(_HELD + call)
+        context.txn.delete(_HELD + call)
         queue = queue._replace(held=queue.held - 1)
     else:
-        step.txn.delete(_WAITING + call)
-        step.txn.delete(_of(b"w", queue.name) + ticket.lane + ticket.order)
+        context.txn.delete(_WAITING + call)
+        context.txn.delete(_of(b"w", queue.name) + ticket.lane + ticket.order)
         queue = queue._replace(waiting=queue.waiting - 1)
-    _store(step, queue)
-    _look_at(step, queue, ticket.lane, -1 if held else 0)
+    _store(context, queue)
+    _look_at(context, queue, ticket.lane, -1 if held else 0)
     return queue.name
 
 
-def _end(step: CommandContext, name: str) -> list[str]:
+def _end(context: CommandContext, name: str) -> list[str]:
     """End a session and remove its calls; return the names of their queues."""
-    step.txn.delete(_session_key(name))
-    numbers = [*_numbers(step.txn, _HELD, name), *_numbers(step.txn, _WAITING, name)]
-    return [_leave(step, name, number) for number in numbers]
+    context.txn.delete(_session_key(name))
+    numbers = [*_numbers(context.txn, _HELD, name), *_numbers(context.txn, _WAITING, name)]
+    return [_leave(context, name, number) for number in numbers]
 
 
-def end_runs(step: CommandContext) -> None:
+def end_runs(context: CommandContext) -> None:
     """End the sessions of all queued runs. The runs then request their permits again."""
-    for key, _ in list(step.txn.scan(_RUNS)):
-        _end(step, key[len(_RUNS) :].decode())
+    for key, _ in list(context.txn.scan(_RUNS)):
+        _end(context, key[len(_RUNS) :].decode())
 
 
 # ------------------------------------------------------------------ granting
-def _grant(step: CommandContext, names: Iterable[str]) -> None:
+def _grant(context: CommandContext, names: Iterable[str]) -> None:
     """Grant permits to the calls that wait in these queues, as far as the limits allow."""
     for name in dict.fromkeys(filter(None, names)):
-        while (queue := find(step.txn, name)) and (head := _next(step.txn, queue, step.now)):
+        while (queue := find(context.txn, name)) and (
+            head := _next(context.txn, queue, context.now)
+        ):
             order, lane = head
             limits = queue.limits
             assert limits is not None, "a queue without limits grants nothing"
             if limits.rate < NO_LIMIT:
-                step.txn.put(_begin_key(queue, limits.rate), keyspace.u64(step.now))
-            step.txn.delete(_of(b"w", name) + lane + order)
+                context.txn.put(_begin_key(queue, limits.rate), keyspace.u64(context.now))
+            context.txn.delete(_of(b"w", name) + lane + order)
             queue = queue._replace(
                 held=queue.held + 1, waiting=queue.waiting - 1, begun=queue.begun + 1
             )
-            _store(step, queue)
-            _look_at(step, queue, lane, 1)
+            _store(context, queue)
+            _look_at(context, queue, lane, 1)
             call = order[9:]
-            step.txn.delete(_WAITING + call)
-            step.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
-            _tell(step, call[:-9].decode(), keyspace.number_of(call[-8:]))
+            context.txn.delete(_WAITING + call)
+            context.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
+            _tell(context, call[:-9].decode(), keyspace.number_of(call[-8:]))
 
 
-def _tell(step: CommandContext, name: str, number: int) -> None:
+def _tell(context: CommandContext, name: str, number: int) -> None:
     """Notify the holder of a new permit: a node by an event, or a run through the outbox."""
-    holder = session(step.txn, name)
+    holder = session(context.txn, name)
     if holder is not None and holder.run_id:
         resume = Resume(RunId(holder.run_id), request=name)
-        outbox.post(step, outbox.Say(holder.run_id, resume.encode()))
+        outbox.post(context, outbox.Say(holder.run_id, resume.encode()))
     else:
-        step.events.append(Permitted(name, number))
+        context.events.append(Permitted(name, number))
 
 
 def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
@@ -265,40 +273,40 @@ def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | No
     return None
 
 
-def _look_at(step: CommandContext, queue: Queue, lane: bytes, more: int) -> None:
+def _look_at(context: CommandContext, queue: Queue, lane: bytes, more: int) -> None:
     """Update a lane's entry in the ready index: its first waiting call, unless the lane is at its limit.
 
     A lane holds all calls with the same key. ``more`` is the change in the number of permits that it holds.
     """
     key = _of(b"l", queue.name) + lane
-    data = step.txn.get(key)
+    data = context.txn.get(key)
     held, head = (0, b"") if data is None else unpack_record(data)
     held += more
     per_key = NO_LIMIT if queue.limits is None or lane == _NO_KEY else queue.limits.per_key
     first = b""
     if held < per_key:
         prefix = _of(b"w", queue.name) + lane
-        first = next((each[len(prefix) :] for each, _ in step.txn.scan(prefix)), b"")
+        first = next((each[len(prefix) :] for each, _ in context.txn.scan(prefix)), b"")
     if first != head:
         if head:
-            step.txn.delete(_of(b"r", queue.name) + head)
+            context.txn.delete(_of(b"r", queue.name) + head)
         if first:
-            step.txn.put(_of(b"r", queue.name) + first, lane)
+            context.txn.put(_of(b"r", queue.name) + first, lane)
     if held or first:
-        step.txn.put(key, pack_record([held, first]))
+        context.txn.put(key, pack_record([held, first]))
     else:
-        step.txn.delete(key)
+        context.txn.delete(key)
 
 
-def _keep_begins(step: CommandContext, queue: Queue) -> Queue:
+def _keep_begins(context: CommandContext, queue: Queue) -> Queue:
     """Rebuild the ring buffer of recent grant times for the queue's new rate; return the updated queue."""
     prefix = _of(b"b", queue.name)
-    begins = sorted(data for _, data in step.txn.scan(prefix))
-    keyspace.clear(step.txn, prefix)
+    begins = sorted(data for _, data in context.txn.scan(prefix))
+    keyspace.clear(context.txn, prefix)
     rate = 0 if queue.limits is None or queue.limits.rate == NO_LIMIT else queue.limits.rate
     kept = begins[-rate:] if rate else []
     for number, begun in enumerate(kept):
-        step.txn.put(prefix + keyspace.u64(number), begun)
+        context.txn.put(prefix + keyspace.u64(number), begun)
     return queue._replace(begun=len(kept))
 
 
@@ -370,9 +378,9 @@ def _queue(name: str, data: bytes) -> Queue:
     return Queue(name, limits and Limits(*limits), declared and Limits(*declared), *counts)
 
 
-def _store(step: CommandContext, queue: Queue) -> None:
+def _store(context: CommandContext, queue: Queue) -> None:
     key = _QUEUES + queue.name.encode()
     if queue.limits is None and not queue.held and not queue.waiting:
-        step.txn.delete(key)  # Never declared and now unused: probably a mistyped name.
+        context.txn.delete(key)  # Never declared and now unused: probably a mistyped name.
     else:
-        step.txn.put(key, pack_record(queue[1:]))
+        context.txn.put(key, pack_record(queue[1:]))

@@ -62,18 +62,18 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
     return NodeId(node)
 
 
-def ask_again(step: CommandContext) -> None:
+def ask_again(context: CommandContext) -> None:
     """Reconcile an execution group with other groups whose states were saved at different times.
 
     Another group may have lost messages that it had acknowledged, or may be ahead of this one. So every run and
     schedule requests the children that it awaits again, which starts each child, or joins it and reports its end.
     Queued runs request their permits again, and message numbers skip ahead to values that no group has seen.
     """
-    txn = step.txn
+    txn = context.txn
     txn.put(keyspace.LAST_MESSAGE, keyspace.u64(outbox.last(txn) + GAP))
-    queues.end_runs(step)
+    queues.end_runs(context)
     for run_id in list(runs.live_ids(txn)):
-        children.ask_again(step, run_id)
-        queued_runs.ask_again(step, run_id)
+        children.ask_again(context, run_id)
+        queued_runs.ask_again(context, run_id)
     for schedule in list(schedules.by_id(txn)):
-        schedules.ask_again(step, schedule)
+        schedules.ask_again(context, schedule)

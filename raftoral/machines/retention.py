@@ -27,11 +27,11 @@ Leaders propose one every ten seconds. Setting the clock forward by a week thus 
 """
 
 
-def age(step: CommandContext) -> Millis:
+def age(context: CommandContext) -> Millis:
     """Return the group's current age in milliseconds."""
-    stored = step.txn.get(keyspace.AGE) or bytes(16)
+    stored = context.txn.get(keyspace.AGE) or bytes(16)
     then, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
-    return Millis(then + min(step.now - at, AGEING_MAX))
+    return Millis(then + min(context.now - at, AGEING_MAX))
 
 
 def waits(reader: Reader) -> bool:
@@ -47,9 +47,9 @@ def lacks_settings(reader: Reader) -> bool:
     return any(True for _ in reader.scan(keyspace.MIGRATED))
 
 
-def retain(step: CommandContext, command: commands.Retain) -> Result:
+def retain(context: CommandContext, command: commands.Retain) -> Result:
     """Set the retention of a batch of migrated runs. In a8fbda7 it was a setting of the nodes."""
-    txn = step.txn
+    txn = context.txn
     keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
     for key in keys:
         txn.delete(key)
@@ -64,40 +64,40 @@ def retain(step: CommandContext, command: commands.Retain) -> Result:
     return ["ok", len(keys)]
 
 
-def forget(step: CommandContext, command: commands.Forget) -> Result:
+def forget(context: CommandContext, command: commands.Forget) -> Result:
     """Delete expired histories, runs and id reservations.
 
     Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
     yet, and a run whose start message may arrive again.
     """
-    outbox.let_go(step)
-    now = age(step)
-    step.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(step.now))
+    outbox.let_go(context)
+    now = age(context)
+    context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.now))
     left = command.limit
-    begun = step.txn.get(keyspace.LEFT_OVER)
+    begun = context.txn.get(keyspace.LEFT_OVER)
     if begun is not None:
-        left -= _clear(step.txn, begun, left)
-    due = takewhile(lambda each: each[0] <= now, islice(runs.removable(step.txn), max(left, 0)))
+        left -= _clear(context.txn, begun, left)
+    due = takewhile(lambda each: each[0] <= now, islice(runs.removable(context.txn), max(left, 0)))
     for at, generation, run_id in list(due):
         if left <= 0:
             break
-        step.txn.delete(keyspace.removable_key(at, generation, run_id))
-        left -= _remove(step, run_id, generation, left)
-    left -= purged_runs.free_old(step.txn, now, max(left, 0))
+        context.txn.delete(keyspace.removable_key(at, generation, run_id))
+        left -= _remove(context, run_id, generation, left)
+    left -= purged_runs.free_old(context.txn, now, max(left, 0))
     return ["ok", command.limit - left]
 
 
-def _remove(step: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
+def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
     """Delete one generation's history, and the whole run if it is the last; return the number of keys deleted."""
-    run = runs.find(step.txn, run_id)
+    run = runs.find(context.txn, run_id)
     assert run is not None, "an index names a run that is not there"
     if run.generation != generation:
-        return 1 + _clear(step.txn, keyspace.history_prefix(run_id, generation), limit - 1)
-    search.clear(step.txn, run)
-    runs.remove(step.txn, run)
-    purged_runs.remember(step.txn, run)
-    step.events.append(Forgotten(run_id))
-    return 1 + _clear(step.txn, keyspace.run_prefix(run_id), limit - 1)
+        return 1 + _clear(context.txn, keyspace.history_prefix(run_id, generation), limit - 1)
+    search.clear(context.txn, run)
+    runs.remove(context.txn, run)
+    purged_runs.remember(context.txn, run)
+    context.events.append(Forgotten(run_id))
+    return 1 + _clear(context.txn, keyspace.run_prefix(run_id), limit - 1)
 
 
 def _clear(txn: Transaction, prefix: bytes, limit: int) -> int:

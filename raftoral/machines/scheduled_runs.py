@@ -25,23 +25,23 @@ if TYPE_CHECKING:
 
 
 # ------------------------------------------------------------------ in the schedule's group
-def add(step: CommandContext, schedule: str, run_id: RunId, begun: int = 0) -> None:
+def add(context: CommandContext, schedule: str, run_id: RunId, begun: int = 0) -> None:
     """Count a run as live until it reports its end. ``begun`` is the outbox message that starts it, if any."""
-    step.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
-    ask(step, schedule, run_id)
+    context.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
+    ask(context, schedule, run_id)
 
 
-def ask(step: CommandContext, schedule: str, run_id: RunId) -> None:
+def ask(context: CommandContext, schedule: str, run_id: RunId) -> None:
     """Post a request that a run report its end to a schedule."""
-    outbox.post(step, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
+    outbox.post(context, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
 
 
-def remove(step: CommandContext, schedule: str, run_id: str) -> bool:
+def remove(context: CommandContext, schedule: str, run_id: str) -> bool:
     """Stop counting a run; return whether it was counted."""
     key = keyspace.scheduled_key(schedule, run_id)
-    if step.txn.get(key) is None:
+    if context.txn.get(key) is None:
         return False
-    step.txn.delete(key)
+    context.txn.delete(key)
     return True
 
 
@@ -51,21 +51,21 @@ def first(reader: Reader, schedule: str) -> str:
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
 
 
-def close_all(step: CommandContext, schedule: str, how: str) -> None:
+def close_all(context: CommandContext, schedule: str, how: str) -> None:
     """Cancel or terminate the tracked runs, each only once."""
     prefix = keyspace.scheduled_key(schedule, "")
-    for key, data in [*step.txn.scan(prefix)]:
+    for key, data in [*context.txn.scan(prefix)]:
         begun, is_closed = unpack_record(data)
         if not is_closed:
-            outbox.close(step, begun, RunId(key[len(prefix) :].decode()), how)
-            step.txn.put(key, pack_record([begun, True]))
+            outbox.close(context, begun, RunId(key[len(prefix) :].decode()), how)
+            context.txn.put(key, pack_record([begun, True]))
 
 
-def ask_again(step: CommandContext, schedule: str) -> None:
+def ask_again(context: CommandContext, schedule: str) -> None:
     """Repeat the request to every tracked run, since a restored group may have lost it."""
     prefix = keyspace.scheduled_key(schedule, "")
-    for key, _ in [*step.txn.scan(prefix)]:
-        ask(step, schedule, RunId(key[len(prefix) :].decode()))
+    for key, _ in [*context.txn.scan(prefix)]:
+        ask(context, schedule, RunId(key[len(prefix) :].decode()))
 
 
 # ------------------------------------------------------------------ in the run's group
@@ -75,20 +75,22 @@ def live_ids(reader: Reader, prefix: str) -> Iterator[str]:
         yield key[len(keyspace.LIVE) :].decode()
 
 
-def report_end(step: CommandContext, command: commands.ReportEnd) -> Result:
+def report_end(context: CommandContext, command: commands.ReportEnd) -> Result:
     """Arrange for a run to report its end to its schedule; report immediately if the run is not live."""
-    run = runs.find(step.txn, runs.check_run_id(command.run_id))
+    run = runs.find(context.txn, runs.check_run_id(command.run_id))
     schedule = runs.check_run_id(command.schedule)
     if run is None or not run.live:
-        outbox.post(step, Say(schedule, commands.ScheduledEnded(schedule, command.run_id).encode()))
+        outbox.post(
+            context, Say(schedule, commands.ScheduledEnded(schedule, command.run_id).encode())
+        )
     elif (parent := parent_of(run.parent)) is None or not parent.awaited:
-        awaiting = Parent(schedule, 0, "", awaited=True, asked=step.index)
-        runs.put(step.txn, run._replace(parent=awaiting.encode()), run)
+        awaiting = Parent(schedule, 0, "", awaited=True, asked=context.index)
+        runs.put(context.txn, run._replace(parent=awaiting.encode()), run)
     return ["ok", "asked"]
 
 
-def announce(step: CommandContext, run: Run) -> None:
+def announce(context: CommandContext, run: Run) -> None:
     """Notify the schedule of a run, if it has one, that the run is live again."""
     parent = parent_of(run.parent)
     if parent is not None and not parent.path:
-        outbox.post(step, Say(parent.id, commands.ScheduledLive(parent.id, run.id).encode()))
+        outbox.post(context, Say(parent.id, commands.ScheduledLive(parent.id, run.id).encode()))

@@ -138,12 +138,12 @@ def run_id_of(schedule: str, at: Millis) -> RunId:
 
 
 # ------------------------------------------------------------------ commands from operators
-def put(step: CommandContext, command: commands.PutSchedule) -> Result:
+def put(context: CommandContext, command: commands.PutSchedule) -> Result:
     """Create a schedule, or replace an existing one."""
     _check_id(command.schedule)
-    check_slot(step.txn, command.schedule)
+    check_slot(context.txn, command.schedule)
     spec = _check_spec(command.spec)
-    known = find(step.txn, command.schedule)
+    known = find(context.txn, command.schedule)
     if known is not None and (known.spec == command.spec or _sealed_alike(known.plan, spec)):
         return ["ok", "known", known.revision]
     if command.instead_of != (0 if known is None else known.revision):
@@ -154,80 +154,80 @@ def put(step: CommandContext, command: commands.PutSchedule) -> Result:
             + f", so nothing was put in place of revision {command.instead_of}; look at it first",
         )
     new = known or Schedule(command.schedule, b"", Index(0), NEVER)
-    if known is None and keyspace.add(step.txn, "schedules", 1) > SCHEDULES_MAX:
+    if known is None and keyspace.add(context.txn, "schedules", 1) > SCHEDULES_MAX:
         raise LimitExceeded(f"the group has {SCHEDULES_MAX:,} schedules, its bound; drop some")
     new = replace(
-        new, spec=command.spec, revision=step.index, next_at=_bounded(spec, command.next_at)
+        new, spec=command.spec, revision=context.index, next_at=_bounded(spec, command.next_at)
     )
     _check_count(command.live)
     for run_id in command.live:
-        _track(step, new, run_id)
-    _store(step, new, known)
+        _track(context, new, run_id)
+    _store(context, new, known)
     return ["ok", "stored", new.revision]
 
 
-def pause(step: CommandContext, command: commands.PauseSchedule) -> Result:
+def pause(context: CommandContext, command: commands.PauseSchedule) -> Result:
     """Stop a schedule from firing, and skip the runs that are waiting to start."""
-    known = _found(step.txn, command.schedule)
+    known = _found(context.txn, command.schedule)
 
     def change() -> Result:
         if known.paused is None:
             reason = check_reason(command.reason)
             new = _left_out(known, len(known.behind) + bool(known.waiting))
-            _store(step, replace(new, paused=reason, waiting=NEVER, missed=[]), known)
+            _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), known)
         return ["ok", "paused"]
 
-    return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(known.id), command.request, change)
 
 
-def resume(step: CommandContext, command: commands.ResumeSchedule) -> Result:
+def resume(context: CommandContext, command: commands.ResumeSchedule) -> Result:
     """Resume a paused schedule."""
-    known = _found(step.txn, command.schedule)
+    known = _found(context.txn, command.schedule)
 
     def change() -> Result:
         if known.paused is not None:
             next_at = _bounded(known.plan, command.next_at)
-            _store(step, replace(known, paused=None, next_at=next_at), known)
+            _store(context, replace(known, paused=None, next_at=next_at), known)
         return ["ok", "resumed"]
 
-    return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(known.id), command.request, change)
 
 
-def drop(step: CommandContext, command: commands.DropSchedule) -> Result:
+def drop(context: CommandContext, command: commands.DropSchedule) -> Result:
     """Delete a schedule. Its runs continue."""
-    known = find(step.txn, command.schedule)
+    known = find(context.txn, command.schedule)
     if known is None:
         return ["ok", "absent"]
     if command.revision not in (0, known.revision):
         raise _changed(known)
-    step.txn.delete(keyspace.schedule_key(known.id))
-    step.txn.delete(keyspace.schedule_requests_key(known.id))
-    keyspace.clear(step.txn, keyspace.scheduled_key(known.id, ""))
+    context.txn.delete(keyspace.schedule_key(known.id))
+    context.txn.delete(keyspace.schedule_requests_key(known.id))
+    keyspace.clear(context.txn, keyspace.scheduled_key(known.id, ""))
     if known.due is not None:
-        step.txn.delete(keyspace.due_key(known.due, known.id))
-    keyspace.add(step.txn, "schedules", -1)
-    step.events.append(ScheduleChanged(known.id))
+        context.txn.delete(keyspace.due_key(known.due, known.id))
+    keyspace.add(context.txn, "schedules", -1)
+    context.events.append(ScheduleChanged(known.id))
     return ["ok", "dropped"]
 
 
-def backfill(step: CommandContext, command: commands.Backfill) -> Result:
+def backfill(context: CommandContext, command: commands.Backfill) -> Result:
     """Start a run for each of the given times, ignoring the overlap rule."""
-    known = _found(step.txn, command.schedule)
+    known = _found(context.txn, command.schedule)
     if command.revision != known.revision:
         raise _changed(known)
     _check_count(command.times)
     if not all(0 < at <= DUE_MAX for at in command.times):
         raise UsageError("a run of a schedule belongs to a time before the year 10000")
-    outbox.check_room(step.txn)
-    new = replace(known, revision=step.index)
+    outbox.check_room(context.txn)
+    new = replace(known, revision=context.index)
     for at in command.times:
         if command.tracked:
-            run_id, begun = _post_start(step, new, Millis(at), awaited=True, buffered=False)
-            _track(step, new, run_id, begun)
+            run_id, begun = _post_start(context, new, Millis(at), awaited=True, buffered=False)
+            _track(context, new, run_id, begun)
             new = replace(new, fired=new.fired + 1)
         else:
-            new = _begin(step, new, Millis(at), awaited=False)
-    _store(step, new, known)
+            new = _begin(context, new, Millis(at), awaited=False)
+    _store(context, new, known)
     return ["ok", len(command.times)]
 
 
@@ -238,23 +238,25 @@ def _check_count(started: Sized) -> None:
         )
 
 
-def _track(step: CommandContext, schedule: Schedule, run_id: str, begun: int = 0) -> None:
+def _track(context: CommandContext, schedule: Schedule, run_id: str, begun: int = 0) -> None:
     """Make the overlap rule count a run until it ends."""
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
         raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
     if run_id != schedule.current:
-        scheduled_runs.add(step, schedule.id, RunId(run_id), begun)
+        scheduled_runs.add(context, schedule.id, RunId(run_id), begun)
     elif not begun:
-        scheduled_runs.ask(step, schedule.id, RunId(run_id))  # Another run may have reused its id.
+        scheduled_runs.ask(
+            context, schedule.id, RunId(run_id)
+        )  # Another run may have reused its id.
 
 
 # ------------------------------------------------------------------ commands from the leader and from runs
-def fired(step: CommandContext, command: commands.Fired) -> Result:
+def fired(context: CommandContext, command: commands.Fired) -> Result:
     """Fire a due schedule: start, buffer or skip its run, and store its next time."""
-    known = _found(step.txn, command.schedule)
+    known = _found(context.txn, command.schedule)
     if (command.revision, command.at) != (known.revision, known.due):
         raise Refused("stale", f"schedule {known.id} is due at another time")
-    if command.at > step.now:
+    if command.at > context.now:
         raise Refused("early", f"schedule {known.id} is not due yet")
     if command.next_at and command.next_at <= command.at:
         raise UsageError("the next time of a schedule comes after this one")
@@ -264,130 +266,130 @@ def fired(step: CommandContext, command: commands.Fired) -> Result:
         raise UsageError(f"at most {MISSED_MAX:,} times are passed over at once")
     if command.missed:
         new = _left_out(new, command.missed)
-    elif _too_late(step, spec, command.at):
+    elif _too_late(context, spec, command.at):
         new = _left_out(new)
     else:
-        outbox.check_room(step.txn)
-        new = _begin_or_wait(step, new, command.at)
-    _store(step, new, known)
+        outbox.check_room(context.txn)
+        new = _begin_or_wait(context, new, command.at)
+    _store(context, new, known)
     return ["ok", new.current]
 
 
-def run_live(step: CommandContext, command: commands.ScheduledLive) -> Result:
+def run_live(context: CommandContext, command: commands.ScheduledLive) -> Result:
     """Count a retried run as live again."""
-    known = find(step.txn, command.schedule)
+    known = find(context.txn, command.schedule)
     if known is None or known.plan.overlap == ALLOW:
         return ["ok", "dropped"]
-    _track(step, known, command.run_id)
+    _track(context, known, command.run_id)
     return ["ok", "told"]
 
 
-def run_ended(step: CommandContext, command: commands.ScheduledEnded) -> Result:
+def run_ended(context: CommandContext, command: commands.ScheduledEnded) -> Result:
     """Record the end of one of a schedule's runs. If it was the last live one, start the next waiting run."""
-    known = find(step.txn, command.schedule)
+    known = find(context.txn, command.schedule)
     if known is None:
         return ["ok", "dropped"]
-    was_tracked = scheduled_runs.remove(step, known.id, command.run_id)
+    was_tracked = scheduled_runs.remove(context, known.id, command.run_id)
     if not known.current or known.current != command.run_id:
         if not was_tracked:
             return ["ok", "dropped"]
         if known.current:
             return ["ok", "told"]
     spec = known.plan
-    missed = [at for at in known.behind if not _too_late(step, spec, at)]
+    missed = [at for at in known.behind if not _too_late(context, spec, at)]
     new = _left_out(known, len(known.behind) - len(missed))
     new = replace(new, current="", begun=0, missed=missed)
-    _store(step, new if _is_busy(step, new) else _begin_next(step, new), known)
+    _store(context, new if _is_busy(context, new) else _begin_next(context, new), known)
     return ["ok", "told"]
 
 
-def _begin_next(step: CommandContext, schedule: Schedule) -> Schedule:
+def _begin_next(context: CommandContext, schedule: Schedule) -> Schedule:
     if schedule.missed and not 0 < schedule.waiting < schedule.missed[0]:
-        return _begin(step, schedule, schedule.missed[0], awaited=True)
+        return _begin(context, schedule, schedule.missed[0], awaited=True)
     if schedule.waiting:
-        return _begin(step, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
+        return _begin(context, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
     return schedule
 
 
-def _is_busy(step: CommandContext, schedule: Schedule) -> bool:
-    return bool(schedule.current or scheduled_runs.first(step.txn, schedule.id))
+def _is_busy(context: CommandContext, schedule: Schedule) -> bool:
+    return bool(schedule.current or scheduled_runs.first(context.txn, schedule.id))
 
 
-def not_begun(step: CommandContext, command: commands.NotBegun) -> Result:
+def not_begun(context: CommandContext, command: commands.NotBegun) -> Result:
     """Decrement a schedule's ``fired`` count for a message that started no run."""
-    message = outbox.find(step.txn, command.number)
+    message = outbox.find(context.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
-    known = None if parent is None or parent.path else find(step.txn, parent.id)
+    known = None if parent is None or parent.path else find(context.txn, parent.id)
     if known is None or not known.fired:  # Its parent is a run, or a deleted schedule.
         return ["ok", "dropped"]
-    _store(step, replace(known, fired=known.fired - 1), known)
+    _store(context, replace(known, fired=known.fired - 1), known)
     return ["ok", "told"]
 
 
-def _begin_or_wait(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+def _begin_or_wait(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     overlap = schedule.plan.overlap
-    if overlap in (SKIP, BUFFER_ONE) and step.now - at > LATE_MS:
-        return _make_up(step, schedule, at)
-    if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= step.now:
+    if overlap in (SKIP, BUFFER_ONE) and context.now - at > LATE_MS:
+        return _make_up(context, schedule, at)
+    if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= context.now:
         return _left_out(schedule)  # The next time is due too, and would stop this run.
-    if overlap == ALLOW or not _is_busy(step, schedule):
-        return _begin(step, schedule, at, awaited=overlap != ALLOW)
+    if overlap == ALLOW or not _is_busy(context, schedule):
+        return _begin(context, schedule, at, awaited=overlap != ALLOW)
     if overlap in (SKIP, BUFFER_ONE):
         waits = not schedule.waiting and (overlap == BUFFER_ONE or schedule.missed)
         return replace(schedule, waiting=at) if waits else _left_out(schedule)
     how = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
-    scheduled_runs.close_all(step, schedule.id, how)
+    scheduled_runs.close_all(context, schedule.id, how)
     if schedule.waiting:
         return replace(_left_out(schedule), waiting=at)
     if schedule.current:
-        outbox.close(step, schedule.begun, RunId(schedule.current), how)
+        outbox.close(context, schedule.begun, RunId(schedule.current), how)
     return replace(schedule, waiting=at)
 
 
-def _make_up(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+def _make_up(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     """Start the run for a missed time, or append the time to the backlog if another run is live."""
     missed = [*schedule.missed, at]
     if len(missed) > MISSED_MAX:  # After several outages.
         schedule = _left_out(schedule)
         del missed[1]
     schedule = replace(schedule, missed=missed)
-    return schedule if _is_busy(step, schedule) else _begin(step, schedule, at, awaited=True)
+    return schedule if _is_busy(context, schedule) else _begin(context, schedule, at, awaited=True)
 
 
 def _post_start(
-    step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
+    context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
 ) -> tuple[RunId, int]:
     """Post the start of the run for time ``at``; return the run's id and the message's number."""
     spec = schedule.plan
     run_id = run_id_of(schedule.id, at)
-    parent = Parent(schedule.id, 0, "", awaited, step.index)
+    parent = Parent(schedule.id, 0, "", awaited, context.index)
     begin = Begin(run_id, parent.encode(), spec.name, spec.version, spec.input)
-    lost = restored_runs.may_have_fired(step.txn, at, buffered=buffered)
-    return run_id, outbox.post(step, replace(begin, restored=lost))
+    lost = restored_runs.may_have_fired(context.txn, at, buffered=buffered)
+    return run_id, outbox.post(context, replace(begin, restored=lost))
 
 
-def _begin(step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
-    run_id, number = _post_start(step, schedule, at, awaited=awaited, buffered=awaited)
+def _begin(context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
+    run_id, number = _post_start(context, schedule, at, awaited=awaited, buffered=awaited)
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
 
 
-def ask_again(step: CommandContext, schedule: Schedule) -> None:
+def ask_again(context: CommandContext, schedule: Schedule) -> None:
     """Post the start of a schedule's current run again, unless that message is still in the outbox."""
-    scheduled_runs.ask_again(step, schedule.id)
-    if schedule.current and outbox.find(step.txn, schedule.begun) is None:
+    scheduled_runs.ask_again(context, schedule.id)
+    if schedule.current and outbox.find(context.txn, schedule.begun) is None:
         spec = schedule.plan
-        parent = Parent(schedule.id, 0, "", awaited=True, asked=step.index).encode()
+        parent = Parent(schedule.id, 0, "", awaited=True, asked=context.index).encode()
         begin = Begin(RunId(schedule.current), parent, spec.name, spec.version, spec.input)
-        _store(step, replace(schedule, begun=outbox.post(step, begin)), schedule)
+        _store(context, replace(schedule, begun=outbox.post(context, begin)), schedule)
 
 
 def _left_out(schedule: Schedule, times: int = 1) -> Schedule:
     return replace(schedule, left_out=schedule.left_out + times)
 
 
-def _too_late(step: CommandContext, spec: Spec, at: Millis) -> bool:
-    return bool(spec.catch_up) and step.now - at > spec.catch_up
+def _too_late(context: CommandContext, spec: Spec, at: Millis) -> bool:
+    return bool(spec.catch_up) and context.now - at > spec.catch_up
 
 
 # ------------------------------------------------------------------ storing and reading
@@ -429,15 +431,15 @@ def _bounded(spec: Spec, at: Millis) -> Millis:
     return NEVER if spec.end_at and at > spec.end_at else at
 
 
-def _store(step: CommandContext, new: Schedule, old: Schedule | None) -> None:
+def _store(context: CommandContext, new: Schedule, old: Schedule | None) -> None:
     before, after = None if old is None else old.due, new.due
     if before != after:
         if before is not None:
-            step.txn.delete(keyspace.due_key(before, new.id))
+            context.txn.delete(keyspace.due_key(before, new.id))
         if after is not None:
-            step.txn.put(keyspace.due_key(after, new.id), b"")
-    step.txn.put(keyspace.schedule_key(new.id), pack_record(astuple(new)[1:]))
-    step.events.append(ScheduleChanged(new.id))
+            context.txn.put(keyspace.due_key(after, new.id), b"")
+    context.txn.put(keyspace.schedule_key(new.id), pack_record(astuple(new)[1:]))
+    context.events.append(ScheduleChanged(new.id))
 
 
 def _decode(schedule: str, data: bytes) -> Schedule:

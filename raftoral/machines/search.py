@@ -36,19 +36,19 @@ def check_names(names: list[str]) -> None:
             raise UsageError(f"{name!r:.60} names no cell that could be searched")
 
 
-def put(step: CommandContext, run: Run, path: str, value: Value) -> None:
+def put(context: CommandContext, run: Run, path: str, value: Value) -> None:
     """Index the new value of a searchable checkpoint."""
     data = untagged(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
-    _drop(step.txn, run, path)
+    _drop(context.txn, run, path)
     if len(data) > VALUE_BYTES_MAX:
         text = (
             f"cell {path} takes {len(data):,} bytes and at most {VALUE_BYTES_MAX:,} are searched, "
             "so lists do not find it by this value"
         )
-        step.events.append(Warned(run.id, text))
+        context.events.append(Warned(run.id, text))
         return
-    step.txn.put(keyspace.cell_key(run.id, path), data)
-    step.txn.put(_list_key(run, path, data), b"")
+    context.txn.put(keyspace.cell_key(run.id, path), data)
+    context.txn.put(_list_key(run, path, data), b"")
 
 
 def clear(txn: Transaction, run: Run) -> None:

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 
-def settle(step: CommandContext, command: commands.Settle) -> Result:
+def settle(context: CommandContext, command: commands.Settle) -> Result:
     """Append a settlement's events. The refusal of a stale settlement includes the run's epoch and length."""
-    run = runs.find(step.txn, command.run_id)
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or not run.owner:
         return ["refused", "stale", "the run does not go on", 0, 0]
     if (command.epoch, command.base, command.chain) != (run.epoch, run.length, run.chain):
@@ -40,25 +40,25 @@ def settle(step: CommandContext, command: commands.Settle) -> Result:
         and is_short(run.length + 1, run.size + len(command.events[0]))
     ):
         # Fast path: the most common settlement changes nothing but the history.
-        grown = runs.extend(step.txn, run, command.events, step.now)
-        step.events.append(Settled(grown, run.length, command.events))
+        grown = runs.extend(context.txn, run, command.events, context.now)
+        context.events.append(Settled(grown, run.length, command.events))
         return ["ok", grown.length]
     last = events[-1] if events else None
     stop = None
     if not isinstance(last, history.ContinuedAsNew):
         stop = too_long(run, events, sum(map(len, command.events)))
     if stop is not None:
-        return ["ok", finish(step, run, stop).length]
+        return ["ok", finish(context, run, stop).length]
     grown = run._replace(behind=None) if command.caught_up else run
     for event in events:
         take = _TAKE.get(type(event))
         if take is not None:
-            grown = take(step, grown, event)
+            grown = take(context, grown, event)
     if isinstance(last, RunEnded):
-        grown = ended(step, grown, last)
-    grown = grow(step, run, grown, command.events)
+        grown = ended(context, grown, last)
+    grown = grow(context, run, grown, command.events)
     if isinstance(last, history.ContinuedAsNew):
-        grown = generations.restart(step, grown, last, command.rules)
+        grown = generations.restart(context, grown, last, command.rules)
     return ["ok", grown.length]
 
 
@@ -85,45 +85,45 @@ _LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
 
 
 # ------------------------------------------------------------------ handlers of single events
-def _timer_fired(step: CommandContext, run: Run, event: history.TimerFired) -> Run:
-    event_state.check_fired(step, run, event.path)
-    event_state.timer_over(step.txn, run, event.path)
+def _timer_fired(context: CommandContext, run: Run, event: history.TimerFired) -> Run:
+    event_state.check_fired(context, run, event.path)
+    event_state.timer_over(context.txn, run, event.path)
     return run
 
 
-def _taken(step: CommandContext, run: Run, event: history.SignalReceived) -> Run:
-    mail.take(step, run, event)
-    event_state.timer_over(step.txn, run, event.path)
+def _taken(context: CommandContext, run: Run, event: history.SignalReceived) -> Run:
+    mail.take(context, run, event)
+    event_state.timer_over(context.txn, run, event.path)
     return run
 
 
-def _updated(step: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
-    mail.answer(step, run, event)
+def _updated(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
+    mail.answer(context, run, event)
     return run._replace(behind=event.update_id) if event.ok else run
 
 
-def _child_left(step: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
-    children.leave(step, run, event.path)
+def _child_left(context: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
+    children.leave(context, run, event.path)
     return run
 
 
-def _callback_opened(step: CommandContext, run: Run, event: history.CallbackOpened) -> Run:
-    callbacks.opened(step, run, event)
+def _callback_opened(context: CommandContext, run: Run, event: history.CallbackOpened) -> Run:
+    callbacks.opened(context, run, event)
     return run
 
 
-def _callback_done(step: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
-    callbacks.timed_out(step, run, event)
+def _callback_done(context: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
+    callbacks.timed_out(context, run, event)
     return run
 
 
-def _ended(_step: CommandContext, run: Run, event: RunEnded) -> Run:
+def _ended(_context: CommandContext, run: Run, event: RunEnded) -> Run:
     if event.status == "terminated":
         raise UsageError("only a group terminates a run")
     return run
 
 
-def _never(_step: CommandContext, _run: Run, event: history.Event) -> Run:
+def _never(_context: CommandContext, _run: Run, event: history.Event) -> Run:
     raise UsageError(f"only a group writes {type(event).__name__} into a history")
 
 

@@ -49,29 +49,29 @@ if TYPE_CHECKING:
 LIVE_RUNS_MAX: Final = 200_000
 
 
-def start(step: CommandContext, command: commands.StartRun) -> Result:
+def start(context: CommandContext, command: commands.StartRun) -> Result:
     """Start a run, or join the existing run with that id."""
     parent = parent_of(command.parent)
     _check_id(command.run_id, parent)
-    check_slot(step.txn, command.run_id)
+    check_slot(context.txn, command.run_id)
     if command.policy not in POLICIES and (
         command.policy not in (RESUME, RESUME_ANEW) or parent is None
     ):
         raise UsageError(f"a policy is one of {', '.join(POLICIES)}, not {command.policy!r:.40}")
     search.check_names(command.search)
     check_request(command.request)
-    known = runs.find(step.txn, command.run_id)
+    known = runs.find(context.txn, command.run_id)
     if known is not None and not _gives_way(known, command):
-        return join(step, known, command, parent)
-    check_room(step.txn)
-    generation = _next_generation(step, command) if known is None else known.generation + 1
-    run = outbox.begun(step, _new(step, command, known, generation))
+        return join(context, known, command, parent)
+    check_room(context.txn)
+    generation = _next_generation(context, command) if known is None else known.generation + 1
+    run = outbox.begun(context, _new(context, command, known, generation))
     started = history.RunStarted(
         run.name,
         run.version,
         run.meaning_hash,
         value_of(command.input),
-        step.now,
+        context.now,
         "" if parent is None else parent.id,
         run.generation,
         checked_rules(command.rules),
@@ -79,13 +79,13 @@ def start(step: CommandContext, command: commands.StartRun) -> Result:
     event = history.encode(started, floats=True)
     events = [event]
     if command.queue:
-        run = in_queue(step, run, command.queue, command.key, command.priority)
+        run = in_queue(context, run, command.queue, command.key, command.priority)
         events.append(history.encode(history.Paused(queued_runs.reason_of(run))))
     if known is not None:
-        _replace(step, known)
-    run = runs.append(step.txn, run, events, step.now)
-    runs.put(step.txn, run, None)
-    step.events.append(RunCreated(run, event))
+        _replace(context, known)
+    run = runs.append(context.txn, run, events, context.now)
+    runs.put(context.txn, run, None)
+    context.events.append(RunCreated(run, event))
     return ["ok", "started", run.version]
 
 
@@ -96,23 +96,23 @@ def checked_rules(number: int) -> int:
     return number
 
 
-def in_queue(step: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
+def in_queue(context: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
     """Request a permit from a queue; return the run, paused until the permit is granted."""
     check_key(queue)
     if not 1 <= priority <= PRIORITY_LAST:
         raise UsageError(f"a priority is from 1 to {PRIORITY_LAST}, not {priority}")
-    run = queued_runs.ask(step, run, queue, key, priority)
+    run = queued_runs.ask(context, run, queue, key, priority)
     why = queued_runs.reason_of(run)
     status = status_of(run.owner, why)
     return run._replace(paused=why, status=status, reason=why if run.owner else run.reason)
 
 
-def _replace(step: CommandContext, old: Run) -> None:
+def _replace(context: CommandContext, old: Run) -> None:
     """Delete a run that a new run with the same id replaces, keeping only its history."""
-    search.clear(step.txn, old)
-    runs.remove(step.txn, old)
-    keyspace.clear_beside_history(step.txn, old.id)
-    runs.keep_generation(step.txn, old, old.ended_age)
+    search.clear(context.txn, old)
+    runs.remove(context.txn, old)
+    keyspace.clear_beside_history(context.txn, old.id)
+    runs.keep_generation(context.txn, old, old.ended_age)
 
 
 def _check_id(run_id: str, parent: Parent | None) -> None:
@@ -141,10 +141,10 @@ def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
     return Refused(code if same else "run_conflict", advice)
 
 
-def _next_generation(step: CommandContext, command: commands.StartRun) -> int:
+def _next_generation(context: CommandContext, command: commands.StartRun) -> int:
     """Return the generation for a run whose id has no record; refuse if a purged run still reserves the id."""
-    retention.check_cleared(step.txn, command.run_id)
-    known = purged_runs.find(step.txn, command.run_id)
+    retention.check_cleared(context.txn, command.run_id)
+    known = purged_runs.find(context.txn, command.run_id)
     if known is None:
         return 0
     work = purged_runs.work_of(command.name, sha256(bare(command.input)).digest())
@@ -152,13 +152,15 @@ def _next_generation(step: CommandContext, command: commands.StartRun) -> int:
     if copy or command.policy != RETRY_FAILED or known.status == COMPLETED:
         same = copy or (command.policy != REJECT and known.work == work)
         raise taken(command.run_id, known, same=same)
-    purged_runs.free(step.txn, command.run_id, known)
+    purged_runs.free(context.txn, command.run_id, known)
     return known.generation + 1
 
 
-def _new(step: CommandContext, command: commands.StartRun, old: Run | None, generation: int) -> Run:
+def _new(
+    context: CommandContext, command: commands.StartRun, old: Run | None, generation: int
+) -> Run:
     """Return the new run's record. Its retention is at least that of ``old``, the run that it replaces."""
-    owner = owners.chosen(step.txn, command)
+    owner = owners.chosen(context.txn, command)
     return Run(
         command.run_id,
         command.name,
@@ -168,10 +170,10 @@ def _new(step: CommandContext, command: commands.StartRun, old: Run | None, gene
         command.catalog_index,
         status_of(owner, None),
         owner,
-        Epoch(step.index),
+        Epoch(context.index),
         Position(0),
         0,
-        step.now,
+        context.now,
         generation=generation,
         keys=generation,
         reason="" if owner else NOBODY_YET,
@@ -226,18 +228,18 @@ def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:
 
 
 def join(
-    step: CommandContext, known: Run, command: commands.StartRun, parent: Parent | None
+    context: CommandContext, known: Run, command: commands.StartRun, parent: Parent | None
 ) -> Result:
     """Join an existing run. A parent that awaits it is sent its end, even if that was sent before."""
-    run = outbox.begun(step, known)
+    run = outbox.begun(context, known)
     if parent is not None and parent.awaited:
         run = run._replace(parent=command.parent)
         if not run.live and (not run.untold or run.parent != known.parent):
-            last = history.decode(runs.last_event(step.txn, run))
+            last = history.decode(runs.last_event(context.txn, run))
             assert isinstance(last, RunEnded), "a run that has ended has an end"
-            run = children.tell(step, run, last)
+            run = children.tell(context, run, last)
     if run != known:
-        runs.put(step.txn, run, known)
+        runs.put(context.txn, run, known)
     # Schedules count the runs that they start, even if the first response to this same start was lost.
     began = parent is not None and not parent.path and known.parent == command.parent
     return ["ok", "started" if began else "joined", known.version]

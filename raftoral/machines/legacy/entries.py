@@ -43,16 +43,16 @@ _ARRIVALS: Final = (
 )
 
 
-def apply(step: CommandContext, data: bytes, handlers: Handlers) -> None:
+def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
     """Apply one entry. There is no result, because its proposer was stopped for the migration."""
-    step.txn.put(keyspace.AGE, state.age_at(step.now))
-    _apply(CommandContext(step.txn, step.index, step.now), data, handlers, depth=0)
+    context.txn.put(keyspace.AGE, state.age_at(context.now))
+    _apply(CommandContext(context.txn, context.index, context.now), data, handlers, depth=0)
 
 
-def _apply(step: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
+def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
-        draft = Overlay(step.txn)
-        playing = replace(step, txn=draft)
+        draft = Overlay(context.txn)
+        playing = replace(context, txn=draft)
         command = None
         match unpack_record(data):
             case ["forget", int(before), int(keep), int(limit)]:
@@ -61,57 +61,57 @@ def _apply(step: CommandContext, data: bytes, handlers: Handlers, depth: int) ->
                 command = commands.decode(data)
                 _play(playing, command, handlers, depth)
         if not isinstance(command, commands.Many | commands.Delivered):
-            _normalize(playing, draft, step.txn, is_arrival=isinstance(command, _ARRIVALS))
-        draft.pour(step.txn)
+            _normalize(playing, draft, context.txn, is_arrival=isinstance(command, _ARRIVALS))
+        draft.pour(context.txn)
 
 
-def _play(step: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
+def _play(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
     match command:
         case commands.Many(many) if depth == 0:
             for each in many:
-                _apply(step, each, handlers, depth=1)
+                _apply(context, each, handlers, depth=1)
         case commands.Delivered(group, number, low, inner) if depth <= 1:
-            if outbox.take(step, group, number, low):
-                _apply(replace(step, origin=(group, number)), inner, handlers, depth=2)
+            if outbox.take(context, group, number, low):
+                _apply(replace(context, origin=(group, number)), inner, handlers, depth=2)
         case commands.Settle():
-            _settle(step, command, handlers)
+            _settle(context, command, handlers)
         case commands.StartRun():
-            _start(step, command, handlers)
+            _start(context, command, handlers)
         case commands.RetryRun():
-            retrying.retry(step, command)
+            retrying.retry(context, command)
         case commands.Adopt(events=events):
             if sum(map(len, events)) <= FORK_BYTES_MAX:
                 handlers[commands.Adopt](
-                    step, replace(command, events=[*map(legacy.upgraded, events)])
+                    context, replace(command, events=[*map(legacy.upgraded, events)])
                 )
         case commands.OutboxDone(numbers):
             for number in numbers:
-                _outbox_done(step, number)
+                _outbox_done(context, number)
         case commands.Fired():
-            _fire(step, command)
+            _fire(context, command)
         case _ if type(command) in handlers:
-            handlers[type(command)](step, command)
+            handlers[type(command)](context, command)
         case _:
             pass
 
 
-def _settle(step: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
+def _settle(context: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
     """Apply a settlement whose ``chain`` is a digest of the events in their old encoding."""
-    run = runs.find(step.txn, command.run_id)
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
         return
     if (command.epoch, command.base) != (run.epoch, run.length):
         return
-    old = [*map(legacy.original, runs.history(step.txn, run.id))]
+    old = [*map(legacy.original, runs.history(context.txn, run.id))]
     if command.chain != history.chained(b"", old):
         return
     events = [*map(legacy.upgraded, command.events)]
     if _is_too_long([*old, *command.events]) and not history.is_kind(
         events[-1], history.ContinuedAsNew
     ):
-        finish(step, run, _terminated())
+        finish(context, run, _terminated())
     else:
-        handlers[commands.Settle](step, replace(command, chain=run.chain, events=events))
+        handlers[commands.Settle](context, replace(command, chain=run.chain, events=events))
 
 
 def _is_too_long(old: Sequence[bytes]) -> bool:
@@ -126,9 +126,9 @@ def _terminated() -> history.RunEnded:
     return history.RunEnded(runs.TERMINATED, [history.HISTORY_TOO_LONG, message, {}])
 
 
-def _start(step: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
+def _start(context: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
     """Start a run. In a8fbda7, a new parent with a reused id joined an ended child instead of replacing it."""
-    known, parent = runs.find(step.txn, command.run_id), parent_of(command.parent)
+    known, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if (
         known is None
         or known.live
@@ -138,35 +138,35 @@ def _start(step: CommandContext, command: commands.StartRun, handlers: Handlers)
         or command.policy == commands.REJECT
         or (command.policy == commands.RETRY_FAILED and known.status != runs.COMPLETED)
     ):
-        handlers[commands.StartRun](step, command)
+        handlers[commands.StartRun](context, command)
     elif starting.does_same(known, command):
-        starting.join(step, known, command, parent)
+        starting.join(context, known, command, parent)
 
 
-def _outbox_done(step: CommandContext, number: int) -> None:
+def _outbox_done(context: CommandContext, number: int) -> None:
     """Remove a handled message. a8fbda7 closed the child even if its parent had requested it again."""
-    message = outbox.find(step.txn, number)
+    message = outbox.find(context.txn, number)
     if isinstance(message, outbox.Begin) and message.then:
-        outbox.drop(step.txn, number)
-        outbox.close(step, number, message.run_id, message.then)
+        outbox.drop(context.txn, number)
+        outbox.close(context, number, message.run_id, message.then)
     else:
-        outbox.done(step, commands.OutboxDone([number]))
+        outbox.done(context, commands.OutboxDone([number]))
 
 
-def _fire(step: CommandContext, command: commands.Fired) -> None:
+def _fire(context: CommandContext, command: commands.Fired) -> None:
     """Fire a schedule. a8fbda7 treated a late firing as punctual, unless it was later than ``catch_up``."""
-    known = schedules.find(step.txn, command.schedule)
-    if known is not None and command.at <= step.now:
+    known = schedules.find(context.txn, command.schedule)
+    if known is not None and command.at <= context.now:
         catch_up = known.plan.catch_up
-        if not catch_up or step.now - command.at <= catch_up:
-            step = replace(step, now=command.at)
-    schedules.fired(step, command)
+        if not catch_up or context.now - command.at <= catch_up:
+            context = replace(context, now=command.at)
+    schedules.fired(context, command)
 
 
-def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
+def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
     """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
-    txn = step.txn
-    outbox.let_go(step)
+    txn = context.txn
+    outbox.let_go(context)
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )
@@ -187,26 +187,28 @@ def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
         txn.delete(keyspace.MIGRATED + run_id.encode())
 
 
-def _normalize(step: CommandContext, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
+def _normalize(
+    context: CommandContext, draft: Overlay, before: Reader, *, is_arrival: bool
+) -> None:
     """Remove from ``draft`` what a8fbda7 did not store, and rewrite its runs in their converted form."""
     for key, value in [*draft.writes.items()]:
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
-            _store_again(step, run_id, runs.find(before, run_id), is_arrival=is_arrival)
+            _store_again(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
     for key, value in [*draft.writes.items()]:
         if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
             draft.delete(key)
 
 
 def _store_again(
-    step: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
+    context: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
 ) -> None:
-    txn = step.txn
+    txn = context.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"
     if old is not None and old.generation != run.generation:
         keyspace.clear(txn, keyspace.history_prefix(run_id, old.generation))
-        ended_age = step.now if old.live else old.ended_age
+        ended_age = context.now if old.live else old.ended_age
         txn.delete(keyspace.removable_key(ended_age + old.retention, old.generation, run_id))
     events = _events(txn, run_id)
     if (
@@ -216,7 +218,7 @@ def _store_again(
         and _is_too_long([*map(legacy.original, events)])
     ):
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
-        run = finish(step, run, _terminated())
+        run = finish(context, run, _terminated())
         events = _events(txn, run_id)
     txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
     for key, value in state.stored(run, events):

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-def retry(step: CommandContext, command: RetryRun) -> None:
+def retry(context: CommandContext, command: RetryRun) -> None:
     """Start the next generation of a run that failed, was cancelled or was terminated."""
-    run = found(step, command.run_id)
+    run = found(context, command.run_id)
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
         return
-    check_room(step.txn)
-    events, dropped = _cut([*map(history.decode, runs.history(step.txn, run.id))])
+    check_room(context.txn)
+    events, dropped = _cut([*map(history.decode, runs.history(context.txn, run.id))])
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
-            mail.put_back(step.txn, run.id, event)
-    generations.clear(step, run)
-    outbox.drop(step.txn, run.untold)
+            mail.put_back(context.txn, run.id, event)
+    generations.clear(context, run)
+    outbox.drop(context.txn, run.untold)
     generation = run.generation + 1
     new = run._replace(
         generation=generation,
@@ -40,16 +40,16 @@ def retry(step: CommandContext, command: RetryRun) -> None:
         untold=0,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
     )
-    new = owners.housed(step, new)
+    new = owners.housed(context, new)
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):
             events[position] = event._replace(generation=generation)
         elif isinstance(event, history.ChildRequested) and waiting.get(event.path) is event:
             events[position] = asked = event._replace(id=f"{run.id}/{generation}/{event.path}")
-            children.ask(step, new, asked)
-    generations.rebuild(step, new, events)
-    generations.store(step, run, new, events, [step.now] * len(events))
+            children.ask(context, new, asked)
+    generations.rebuild(context, new, events)
+    generations.store(context, run, new, events, [context.now] * len(events))
 
 
 def _cut(events: list[Event]) -> tuple[list[Event], list[Event]]:

@@ -107,7 +107,7 @@ def _parts_prefix(run: Run, path: str) -> bytes:
 
 
 def keep_parts(
-    step: CommandContext,
+    context: CommandContext,
     run: Run,
     old: Iterable[Event],
     kept: Iterable[Event],
@@ -115,19 +115,19 @@ def keep_parts(
 ) -> None:
     """Store the parts of the steps that a retry repeats, except those that led to a failure."""
     for path in undone:
-        keyspace.clear(step.txn, _parts_prefix(run, path))
+        keyspace.clear(context.txn, _parts_prefix(run, path))
     over = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
     for event in old:
         match event:
             case Remembered(path, part) if path not in over and path not in undone:
                 key = _parts_prefix(run, path) + part.encode()
-                step.txn.put(key, encode(event, floats=True))
+                context.txn.put(key, encode(event, floats=True))
             case AttemptFailed(path, _, failure) | ActivityEnded(path, _, False, failure):
                 if redo := parts_to_redo(failure):
                     prefix = _parts_prefix(run, path)
-                    for key in [key for key, _ in step.txn.scan(prefix)]:
+                    for key in [key for key, _ in context.txn.scan(prefix)]:
                         if is_inside(key[len(prefix) :].decode(), redo):
-                            step.txn.delete(key)
+                            context.txn.delete(key)
             case _:
                 pass
 
@@ -138,7 +138,7 @@ def new_keys(reader: Reader, run: Run) -> bool:
 
 
 def remember(
-    step: CommandContext,
+    context: CommandContext,
     run: Run,
     dropped: Iterable[Event],
     undone: Collection[str],
@@ -153,7 +153,7 @@ def remember(
     """
     following = run.generation + 1
     for path in undone:
-        _put(step, run, f"{UNDO}{path}", ReusableStep(b"", 0, following))
+        _put(context, run, f"{UNDO}{path}", ReusableStep(b"", 0, following))
     for event in dropped:
         match event:
             case ActivityEnded(path) if path.startswith(UNDO):
@@ -163,27 +163,27 @@ def remember(
                 if path in undone or (renewed and not holds):
                     known = ReusableStep(b"", 0, following)
                 else:
-                    keys = keys_of(step.txn, run, path, call)
+                    keys = keys_of(context.txn, run, path, call)
                     answer = encode(event, floats=True) if holds else b""
                     known = ReusableStep(call, keys, following, answer)
             case ValueRecorded(path, kind):
                 known = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
                 continue
-        _put(step, run, path, known)
+        _put(context, run, path, known)
 
 
-def renew_keys(step: CommandContext, run: Run, kept: Iterable[Event]) -> None:
+def renew_keys(context: CommandContext, run: Run, kept: Iterable[Event]) -> None:
     """Assign new idempotency keys to all further attempts.
 
     A step with an unknown outcome keeps its old key, since it may have taken effect.
     """
     for event in kept:
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
-            keys = keys_of(step.txn, run, event.path, event.call)
-            _put(step, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
-    _put(step, run, EVERY_OTHER, ReusableStep(b"", 0, run.generation + 1))
+            keys = keys_of(context.txn, run, event.path, event.call)
+            _put(context, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
+    _put(context, run, EVERY_OTHER, ReusableStep(b"", 0, run.generation + 1))
 
 
-def _put(step: CommandContext, run: Run, path: str, known: ReusableStep) -> None:
-    step.txn.put(keyspace.again_key(run.id, path), pack_record(known))
+def _put(context: CommandContext, run: Run, path: str, known: ReusableStep) -> None:
+    context.txn.put(keyspace.again_key(run.id, path), pack_record(known))
