@@ -1,6 +1,6 @@
 """Append events to a run's history, enforce its size limits, and end runs.
 
-Every run ends through `ended`. An *arrival* is an event that the group appends itself. It makes any settlement in
+Every run ends through `mark_ended`. An *arrival* is an event that the group appends itself. It makes any settlement in
 flight stale, so the owner has to build that settlement again.
 """
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 
-def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded | None:
+def end_if_too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded | None:
     """Return the `RunEnded` to append instead of ``events`` (``size`` bytes) if they exceed the hard limit.
 
     The hard limit is twice the normal one. Compensations are exempt, so that a saga can always finish.
@@ -33,24 +33,22 @@ def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded |
     return RunEnded("terminated", history.too_long())
 
 
-def grow(context: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
+def append_events(context: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
     """Append ``events`` to ``run``, store it in place of ``old`` and emit `Settled`; return the stored run."""
-    grown = runs.append(context.txn, run, history.in_history(events), context.now)
-    if not grown.warned and not is_short(grown.length, grown.size):
-        grown = grown._replace(warned=True)
-        text = (
-            f"its history has {grown.length:,} events in {grown.size:,} bytes, a quarter of a bound"
-        )
+    updated = runs.append(context.txn, run, history.in_history(events), context.now)
+    if not updated.warned and not is_short(updated.length, updated.size):
+        updated = updated._replace(warned=True)
+        text = f"its history has {updated.length:,} events in {updated.size:,} bytes, a quarter of a bound"
         context.events.append(Warned(run.id, text))
-    runs.put(context.txn, grown, old)
-    context.events.append(Settled(grown, old.length, events))
-    if grown.live and not grown.full and _full(grown):
-        full = grown._replace(full=True)
-        return grow(context, grown, full, [encode(history.HistoryFull())])
-    return grown
+    runs.put(context.txn, updated, old)
+    context.events.append(Settled(updated, old.length, events))
+    if updated.live and not updated.full and _is_full(updated):
+        full = updated._replace(full=True)
+        return append_events(context, updated, full, [encode(history.HistoryFull())])
+    return updated
 
 
-def _full(run: Run) -> bool:
+def _is_full(run: Run) -> bool:
     return run.length >= history.HISTORY_EVENTS_MAX or run.size >= history.HISTORY_BYTES_MAX
 
 
@@ -59,26 +57,26 @@ def is_short(length: int, size: int) -> bool:
     return 4 * length <= history.HISTORY_EVENTS_MAX and 4 * size <= history.HISTORY_BYTES_MAX
 
 
-def arrive(context: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
+def append_arrival(context: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
     """Append an external event to a live run, regardless of the history's limits."""
-    return grow(context, old, run, [encode(event, floats=True)])
+    return append_events(context, old, run, [encode(event, floats=True)])
 
 
-def finish(context: CommandContext, run: Run, event: RunEnded) -> Run:
+def end_run(context: CommandContext, run: Run, event: RunEnded) -> Run:
     """End a run on the group's initiative, without a settlement from its owner."""
-    return grow(context, run, ended(context, run, event), [encode(event)])
+    return append_events(context, run, mark_ended(context, run, event), [encode(event)])
 
 
-def ended(context: CommandContext, run: Run, event: RunEnded) -> Run:
+def mark_ended(context: CommandContext, run: Run, event: RunEnded) -> Run:
     """Return the run's record as ended, and clear the state that only a live run needs.
 
     A run that did not complete keeps its mailboxes, so that a retry still receives the unread messages.
     """
     mail = (b"m/", b"u/") if event.status == "completed" else ()
     keyspace.clear_sections(context.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
-    children.leave_all(context, run)
-    queued_runs.leave(context, run)
-    run = children.tell(context, run, event)
+    children.close_all(context, run)
+    queued_runs.release(context, run)
+    run = children.report_end(context, run, event)
     return run._replace(
         status=event.status,
         ended_at=context.now,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 KEEPS_OWNERS: Final = keyspace.count_key("owners")
-KEPT: Final = 32
+ENTRIES_MAX: Final = 32
 """How many of the most recent owners, and of the most recent actions, are kept per run."""
 
 
@@ -34,17 +34,17 @@ def owners(reader: Reader, run: Run) -> list[Any]:
     return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
 
 
-def note_owner(txn: Transaction, new: Run, old: Run) -> None:
+def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
     if txn.get(KEEPS_OWNERS) is None:
         return
-    is_anew = new.keys != old.keys
-    found = [] if is_anew else [each for each in owners(txn, old) if each[0] <= new.length]
-    if not found or found[-1][1] != new.owner:
-        found.append([new.length, new.owner, keyspace.number_of(txn.get(keyspace.CLOCK))])
+    is_new_history = new.keys != old.keys
+    entries = [] if is_new_history else [each for each in owners(txn, old) if each[0] <= new.length]
+    if not entries or entries[-1][1] != new.owner:
+        entries.append([new.length, new.owner, keyspace.number_of(txn.get(keyspace.CLOCK))])
     key = keyspace.run_prefix(new.id) + b"o"
-    if len(found) > 1 or (found[0][0] and not is_anew):
-        txn.put(key, pack_record(found[-KEPT:]))
+    if len(entries) > 1 or (entries[0][0] and not is_new_history):
+        txn.put(key, pack_record(entries[-ENTRIES_MAX:]))
     else:
         txn.delete(key)
 
@@ -55,7 +55,7 @@ def actions(reader: Reader, run_id: str) -> list[Any]:
     return [] if data is None else unpack_record(data)
 
 
-def note_action(context: CommandContext, run_id: str, who: str, what: str) -> None:
+def record_action(context: CommandContext, run_id: str, who: str, what: str) -> None:
     """Record that ``who`` has just changed a run."""
-    found = [*actions(context.txn, run_id), [context.now, who[:200], what]]
-    context.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(found[-KEPT:]))
+    entries = [*actions(context.txn, run_id), [context.now, who[:200], what]]
+    context.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(entries[-ENTRIES_MAX:]))

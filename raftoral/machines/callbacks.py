@@ -16,8 +16,8 @@ from raftoral.codec import bare, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, RunId
 from raftoral.machines import keyspace, runs
-from raftoral.machines.appends import arrive
-from raftoral.machines.context import Refused, canonical, check_sealed
+from raftoral.machines.appends import append_arrival
+from raftoral.machines.context import Refused, check_sealed, unpack_canonical
 from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 SECRET_BYTES: Final = 16
 
-TIMEOUT, SILENCE = "Timeout", "HeartbeatTimeout"
+TIMEOUT, HEARTBEAT_TIMEOUT = "Timeout", "HeartbeatTimeout"
 """The names of the only failures with which an owner may settle a callback."""
 
 
@@ -52,14 +52,14 @@ class Token:
         It starts with ``rcb9``, and another ``9`` (not a base32 digit) precedes the secret. This lets
         `history.without_secrets` find tokens anywhere in a value.
         """
-        return f"rcb9{_text(pack_record([self.run_id, self.generation, self.path]))}9{_text(self.secret)}"
+        return f"rcb9{_to_base32(pack_record([self.run_id, self.generation, self.path]))}9{_to_base32(self.secret)}"
 
 
-def _text(data: bytes) -> str:
+def _to_base32(data: bytes) -> str:
     return b32encode(data).decode().rstrip("=").lower()
 
 
-def _bytes(text: str) -> bytes:
+def _from_base32(text: str) -> bytes:
     return b32decode(text.upper() + "=" * (-len(text) % 8))
 
 
@@ -69,9 +69,9 @@ def token_of(text: str) -> Token:
         if "9" not in text:
             return _legacy_token(text)
         _, head, secret = text.split("9")
-        match unpack_record(_bytes(head)):
+        match unpack_record(_from_base32(head)):
             case [str(run_id), int(generation), str(path)] if type(generation) is int:
-                token = Token(RunId(run_id), generation, path, _bytes(secret))
+                token = Token(RunId(run_id), generation, path, _from_base32(secret))
                 # Accept only the canonical spelling, so that each callback has exactly one token.
                 if token.encode() == text and len(token.secret) == SECRET_BYTES:
                     return token
@@ -82,9 +82,9 @@ def token_of(text: str) -> Token:
 
 def _legacy_token(text: str) -> Token:
     """Parse a token of commit a8fbda7: a single record that includes the secret."""
-    match unpack_record(data := _bytes(text)):
+    match unpack_record(data := _from_base32(text)):
         case [str(run_id), int(generation), str(path), bytes(secret)] if (
-            type(generation) is int and len(secret) == SECRET_BYTES and _text(data) == text
+            type(generation) is int and len(secret) == SECRET_BYTES and _to_base32(data) == text
         ):
             return Token(RunId(run_id), generation, path, secret)
         case _:
@@ -111,7 +111,7 @@ class Open:
         if self.due and now >= self.due:
             return TIMEOUT
         if self.beat and now >= self.beaten_at + self.beat:
-            return SILENCE
+            return HEARTBEAT_TIMEOUT
         return ""
 
 
@@ -129,13 +129,13 @@ def _digest(ok: bool, value: Value) -> bytes:
     return sha256(bare(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))).digest()
 
 
-def note_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
+def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Store the record for a `CallbackOpened` event."""
     record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, context.now)
     _put(context.txn, run.id, event.path, record)
 
 
-def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
+def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
     """Store the digest of a callback's completion, so that a duplicate can be recognized."""
     record = find(txn, run.id, event.path)
     if record is not None:
@@ -143,35 +143,35 @@ def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
 
 
 # ------------------------------------------------------------------ commands from the owner
-def opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
+def open_callback(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Open a callback, after checking that the token belongs to this step."""
     token = token_of(event.token)
     if (token.run_id, token.generation, token.path) != (run.id, run.generation, event.path):
         raise UsageError(f"the token of `{event.path}` belongs to another step")
     if find(context.txn, run.id, event.path) is not None:
         raise UsageError(f"the callback `{event.path}` was opened before")
-    note_opened(context, run, event)
+    record_opened(context, run, event)
 
 
-def timed_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
+def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     """Fail a callback with a timeout, after checking on the group's clock that it has expired."""
     record = find(context.txn, run.id, event.path)
     if record is None or record.outcome:
         raise Refused("stale", f"no callback `{event.path}` waits")
     match event.value:
-        case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, SILENCE):
+        case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, HEARTBEAT_TIMEOUT):
             if record.overdue(context.now) != name:
                 raise Refused("early", f"callback `{event.path}` is not due for {name}")
         case _:
             raise UsageError("an owner completes a callback only because its time is up")
-    note_done(context.txn, run, event)
+    record_completed(context.txn, run, event)
 
 
 # ------------------------------------------------------------------ commands from the token's holder
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
-    run, path, record = _of_token(context, command.token)
-    value = canonical(command.value, "what completes a callback")
+    run, path, record = _find_by_token(context, command.token)
+    value = unpack_canonical(command.value, "what completes a callback")
     check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
     try:
@@ -180,21 +180,21 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
         raise UsageError("a failure is a list of a name, a message and a map") from None
     if record.outcome == _digest(command.ok, value):
         return ["ok", "seen"]
-    _check_waits(run, path, record)
-    note_done(context.txn, run, event)
-    arrive(context, run, run, event)
+    _check_pending(run, path, record)
+    record_completed(context.txn, run, event)
+    append_arrival(context, run, run, event)
     return ["ok", "completed"]
 
 
-def beat(context: CommandContext, command: commands.BeatCallback) -> Result:
+def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result:
     """Record a heartbeat from the token's holder."""
-    run, path, record = _of_token(context, command.token)
-    _check_waits(run, path, record)
+    run, path, record = _find_by_token(context, command.token)
+    _check_pending(run, path, record)
     _put(context.txn, run.id, path, replace(record, beaten_at=context.now))
     return ["ok", "beaten"]
 
 
-def _of_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
+def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     token = token_of(text)
     run = runs.find(context.txn, token.run_id)
     record = None if run is None else find(context.txn, run.id, token.path)
@@ -211,7 +211,7 @@ def _of_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     return run, token.path, record
 
 
-def _check_waits(run: Run, path: str, record: Open) -> None:
+def _check_pending(run: Run, path: str, record: Open) -> None:
     if record.outcome:
         raise Refused("callback_done", f"callback `{path}` of run {run.id} was completed before")
     if not run.live:

@@ -59,8 +59,8 @@ def parent_of(data: bytes) -> Parent | None:
     except (CorruptionError, TypeError):
         raise UsageError("these bytes name no parent") from None
     match values:
-        case [str(), int(generation), str(), bool(), int(asked)] if (
-            type(generation) is type(asked) is int and generation >= 0 and asked >= 0
+        case [str(), int(generation), str(), bool(), int(index)] if (
+            type(generation) is type(index) is int and generation >= 0 and index >= 0
         ):
             return parent
         case _:
@@ -68,7 +68,7 @@ def parent_of(data: bytes) -> Parent | None:
 
 
 # ------------------------------------------------------------------ the child's side
-def tell(context: CommandContext, run: Run, event: RunEnded) -> Run:
+def report_end(context: CommandContext, run: Run, event: RunEnded) -> Run:
     """Post a run's end to its parent, if the parent awaits it; return the updated run."""
     parent = parent_of(run.parent)
     if parent is None or not parent.awaited:
@@ -85,11 +85,11 @@ def tell(context: CommandContext, run: Run, event: RunEnded) -> Run:
             f"the result takes {len(data):,} bytes; a call is answered with {VALUE_BYTES_MAX:,}"
         )
         ok, data = False, pack(["LimitExceeded", message, {}])
-    news = _news(parent, run.id, ok, data)
-    return run._replace(untold=outbox.post(context, Say(parent.id, news.encode(), run.id)))
+    command = _end_command(parent, run.id, ok, data)
+    return run._replace(untold=outbox.post(context, Say(parent.id, command.encode(), run.id)))
 
 
-def _news(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
+def _end_command(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
     if not parent.path:
         return commands.ScheduledEnded(parent.id, run_id)
     return commands.ChildEnded(
@@ -102,7 +102,7 @@ def refusal(begin: Begin, failure: Failure) -> Command | None:
     parent = parent_of(begin.parent)
     if parent is None or not parent.awaited:
         return None
-    return _news(parent, begin.run_id, False, pack(failure))
+    return _end_command(parent, begin.run_id, False, pack(failure))
 
 
 # ------------------------------------------------------------------ the parent's side
@@ -123,28 +123,28 @@ def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
     return None if data is None else Child(*unpack_record(data))
 
 
-def ask(context: CommandContext, run: Run, event: ChildRequested) -> Run:
+def request(context: CommandContext, run: Run, event: ChildRequested) -> Run:
     """Post the message that starts a child. Each step may request only one child."""
     parent = Parent(run.id, run.keys, event.path, not event.detached, context.index)
     if event.id != parent.child() or not event.path or event.version < 0:
         raise UsageError(f"the child of step `{event.path}` is {parent.child()}, not {event.id}")
     if find(context.txn, run.id, event.path) is not None:
         raise UsageError(f"step `{event.path}` has asked for its child before")
-    outbox.check_room(context.txn)
-    given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
+    outbox.check_capacity(context.txn)
+    packed_input = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
     policy = commands.JOIN
     if run.keys != run.generation:
         policy = commands.RESUME_ANEW if reuse.new_keys(context.txn, run) else commands.RESUME
-    begin = Begin(parent.child(), parent.encode(), event.name, event.version, given)
+    begin = Begin(parent.child(), parent.encode(), event.name, event.version, packed_input)
     begin = replace(begin, policy=policy, restored=run.restored)
-    number = outbox.post(context, begin)
+    message_number = outbox.post(context, begin)
     if parent.awaited or event.close != "abandon":
-        child = Child(begin.run_id, event.close, parent.awaited, parent.asked, number)
+        child = Child(begin.run_id, event.close, parent.awaited, parent.asked, message_number)
         context.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
     return run
 
 
-def ask_again(context: CommandContext, run_id: RunId) -> None:
+def request_again(context: CommandContext, run_id: RunId) -> None:
     """Post the start of each open child again, unless that message is still in the outbox."""
     lost = {
         path: child
@@ -158,13 +158,13 @@ def ask_again(context: CommandContext, run_id: RunId) -> None:
         if isinstance(event, ChildRequested) and event.path in lost:
             child = lost[event.path]
             parent = Parent(run_id, run.keys, event.path, child.awaited, child.asked)
-            given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
-            begin = Begin(child.id, parent.encode(), event.name, event.version, given)
+            packed_input = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
+            begin = Begin(child.id, parent.encode(), event.name, event.version, packed_input)
             child = replace(child, begin=outbox.post(context, begin))
             context.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
 
 
-def leave(context: CommandContext, run: Run, path: str) -> None:
+def close(context: CommandContext, run: Run, path: str) -> None:
     """Apply the close policy to a child that its parent no longer awaits. The child's end will be ignored."""
     child = find(context.txn, run.id, path)
     if child is None:
@@ -174,14 +174,14 @@ def leave(context: CommandContext, run: Run, path: str) -> None:
         outbox.close(context, child.begin, child.id, child.close)
 
 
-def leave_all(context: CommandContext, run: Run) -> None:
+def close_all(context: CommandContext, run: Run) -> None:
     """Close all open children of a run that ends or continues as new."""
     prefix = keyspace.child_key(run.id, "")
     for key in [key for key, _ in context.txn.scan(prefix)]:
-        leave(context, run, key[len(prefix) :].decode())
+        close(context, run, key[len(prefix) :].decode())
 
 
-def settle(context: CommandContext, run: Run, path: str) -> None:
+def remove_ended(context: CommandContext, run: Run, path: str) -> None:
     """Remove the record of a child that has ended, and its start message if that is still in the outbox."""
     child = find(context.txn, run.id, path)
     assert child is not None, "the end of a child that is not open"
@@ -189,7 +189,7 @@ def settle(context: CommandContext, run: Run, path: str) -> None:
     outbox.drop(context.txn, child.begin)
 
 
-def awaited(reader: Reader, command: commands.ChildEnded) -> bool:
+def is_awaited(reader: Reader, command: commands.ChildEnded) -> bool:
     """Return whether the parent's step still awaits exactly the child whose end ``command`` reports."""
     child = find(reader, command.parent_id, command.path)
     return child is not None and child.awaited and child.asked == command.asked

@@ -71,7 +71,7 @@ class Command:
     def encode(self) -> bytes:
         """Return the bytes for the log; raise `UsageError` if a string contains a lone surrogate."""
         kind: Any = type(self)
-        record_of, defaults = _writing(kind)
+        record_of, defaults = _encoder(kind)
         record = record_of(self)
         for default in defaults:
             if record[-1] != default:
@@ -80,14 +80,14 @@ class Command:
         try:
             return pack_record(record)
         except UnicodeEncodeError as error:
-            half = error.object[error.start]
+            surrogate = error.object[error.start]
             raise UsageError(
-                f"a text of this `{self.tag}` holds {half!a}, half a character"
+                f"a text of this `{self.tag}` holds {surrogate!a}, half a character"
             ) from None
 
 
 @cache
-def _writing(kind: Any) -> tuple[Callable[[Command], tuple[Any, ...]], tuple[Any, ...]]:
+def _encoder(kind: Any) -> tuple[Callable[[Command], tuple[Any, ...]], tuple[Any, ...]]:
     """Return a function that builds the full record of a ``kind`` command, and the `_defaults` of that class."""
     names = kind.__match_args__
     return attrgetter("tag", *names) if names else lambda each: (each.tag,), _defaults(kind)
@@ -95,18 +95,18 @@ def _writing(kind: Any) -> tuple[Callable[[Command], tuple[Any, ...]], tuple[Any
 
 def _defaults(kind: Any) -> tuple[Any, ...]:
     """Return the defaults of the trailing optional fields, last field first."""
-    found = []
+    defaults = []
     for each in reversed(fields(kind)):
         if each.default is each.default_factory is MISSING:
             break
-        found.append(each.default if each.default_factory is MISSING else each.default_factory())
-    return tuple(found)
+        defaults.append(each.default if each.default_factory is MISSING else each.default_factory())
+    return tuple(defaults)
 
 
-def _base(hint: Any) -> Any:
+def _stored_type(hint: Any) -> Any:
     """Return a field's type as stored: a plain type, or ``(item_type,)`` for a list."""
     if get_origin(hint) is list:
-        return (_base(get_args(hint)[0]),)
+        return (_stored_type(get_args(hint)[0]),)
     return hint if hint is NodeId else getattr(hint, "__supertype__", hint)
 
 
@@ -114,7 +114,7 @@ class Decoder:
     """Decodes a given set of command classes by their tags."""
 
     def __init__(self, kinds: Iterable[type[Command]]) -> None:
-        self._kinds = {kind.tag: (kind, _types(kind), _needed(kind)) for kind in kinds}
+        self._kinds = {kind.tag: (kind, _types(kind), _required_count(kind)) for kind in kinds}
         self._readers: dict[bytes, tuple[type[Command], Callable[[bytes], Any]]] = {}
         """A validating decoder for each header seen so far. A header is the field count and the tag."""
 
@@ -125,14 +125,14 @@ class Decoder:
         `ReleaseTooOld` for a tag or an extra field that this release does not know.
         """
         head = data[: 2 + (data[1] & 0x1F)] if len(data) > 1 else b""
-        if (known := self._readers.get(head)) is not None:
+        if (cached := self._readers.get(head)) is not None:
             try:
-                return known[0](*known[1](data)[1:])
+                return cached[0](*cached[1](data)[1:])
             except UNREADABLE:
                 pass  # The slow path below reports what is wrong.
         try:
             tag, *values = unpack_record(data)
-            kind, types, needed = self._kinds[tag]
+            kind, types, required = self._kinds[tag]
         except KeyError:
             if type(tag) is str:
                 raise ReleaseTooOld(f"the command `{tag:.40}`") from None
@@ -141,36 +141,36 @@ class Decoder:
             raise UsageError("these bytes hold no command") from None
         if len(values) > len(types):
             raise ReleaseTooOld(f"a `{tag}` command with a new field")
-        if not needed <= len(values) or not all(map(_fits, values, types)):
+        if not required <= len(values) or not all(map(_is_valid, values, types)):
             raise UsageError(f"the fields of this `{tag}` command are not what they must be")
-        if known is None and data[0] & 0xF0 == 0x90 and data[1] & 0xE0 == 0xA0:
-            record = GenericAlias(tuple, (str, *map(_checked, types[: len(values)])))
+        if cached is None and data[0] & 0xF0 == 0x90 and data[1] & 0xE0 == 0xA0:
+            record = GenericAlias(tuple, (str, *map(_reader_type, types[: len(values)])))
             self._readers[head] = kind, record_reader(record)
         return kind(*values)
 
 
 def _types(kind: type[Command]) -> list[Any]:
     hints = get_type_hints(kind)
-    return [_base(hints[field.name]) for field in fields(kind)]
+    return [_stored_type(hints[field.name]) for field in fields(kind)]
 
 
-def _needed(kind: type[Command]) -> int:
+def _required_count(kind: type[Command]) -> int:
     """Return the number of fields without a default."""
     return sum(each.default is each.default_factory is MISSING for each in fields(kind))
 
 
-def _checked(kind: Any) -> Any:
-    """Return the type that makes a `record_reader` accept the same values as `_fits`."""
+def _reader_type(kind: Any) -> Any:
+    """Return the type that makes a `record_reader` accept the same values as `_is_valid`."""
     if isinstance(kind, tuple):
-        return bounded(GenericAlias(list, _checked(kind[0])), max_length=ITEMS_MAX)
+        return bounded(GenericAlias(list, _reader_type(kind[0])), max_length=ITEMS_MAX)
     if kind is NodeId or kind is int:
         return bounded(int, ge=0, le=INT_MAX if kind is int else 2**32 - 1)
     return kind
 
 
-def _fits(value: Any, kind: Any) -> bool:
+def _is_valid(value: Any, kind: Any) -> bool:
     if isinstance(kind, tuple):
-        return type(value) is list and all(_fits(each, kind[0]) for each in value)
+        return type(value) is list and all(_is_valid(each, kind[0]) for each in value)
     if kind is NodeId:
         return type(value) is int and 0 <= value < 2**32  # Keys store node ids in four bytes.
     return type(value) is kind and (kind is not int or 0 <= value <= INT_MAX)

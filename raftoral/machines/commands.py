@@ -932,20 +932,22 @@ def needed_format(data: bytes) -> int:
     """Return the lowest format that can read a command, including the commands and events nested in it."""
     command = decode(data)
     names = [each.name for each in fields(command)]
-    found = [_needed(command.tag, names[: len(unpack_record(data)) - 1])]
+    formats = [_format_for(command.tag, names[: len(unpack_record(data)) - 1])]
     match command:
         case Many(many):
-            found += map(needed_format, many)
+            formats += map(needed_format, many)
         case Delivered() | By():
-            found.append(needed_format(command.command))
+            formats.append(needed_format(command.command))
         case Settle() | Adopt():
             for event in map(history.take, command.events):
-                found.append(_needed(history.named(event), event._fields[: len(trimmed(event))]))
+                formats.append(
+                    _format_for(history.feature_name(event), event._fields[: len(trimmed(event))])
+                )
         case _:
             pass  # Nothing is nested in it.
-    return max(found)
+    return max(formats)
 
 
-def _needed(name: str, present: Iterable[str]) -> int:
+def _format_for(name: str, present: Iterable[str]) -> int:
     """Return the highest format that `NEEDS` lists for a command or event and its ``present`` fields."""
     return max(NEEDS.get(each, OLDEST) for each in (name, *(f"{name}.{one}" for one in present)))

@@ -41,7 +41,7 @@ class CommandContext:
     origin: tuple[int, int] | None = None
 
 
-def found(context: CommandContext, run_id: RunId) -> Run:
+def get_run(context: CommandContext, run_id: RunId) -> Run:
     """Return a run's record; raise `Refused` if it does not exist."""
     run = runs.find(context.txn, run_id)
     if run is None:
@@ -57,7 +57,7 @@ def check_slot(reader: Reader, name: RunId | str) -> None:
         raise Refused("wrong_group", f"slot {slot} of {name} belongs to another group")
 
 
-def value_of(data: bytes) -> Value:
+def unpack_value(data: bytes) -> Value:
     """Unpack a value from a command. Invalid bytes raise `UsageError`, since the state itself is not corrupt."""
     try:
         return unpack(data)
@@ -65,7 +65,7 @@ def value_of(data: bytes) -> Value:
         raise UsageError(str(error)) from None
 
 
-def canonical(data: bytes, what: str) -> Value:
+def unpack_canonical(data: bytes, what: str) -> Value:
     """Unpack a value that is to be stored in a history. It must be canonical and at most 256 KiB."""
     if len(data) > VALUE_BYTES_MAX:
         raise LimitExceeded(

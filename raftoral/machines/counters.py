@@ -42,17 +42,17 @@ class Cause(NamedTuple):
     detail: str
 
 
-def add(txn: Transaction, run: Run, more: int) -> None:
+def add(txn: Transaction, run: Run, delta: int) -> None:
     """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
-    keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", more)
+    keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
     if run.status in ("failed", "parked", "paused"):
-        (_enter if more > 0 else _leave)(txn, run)
+        (_add_cause if delta > 0 else _remove_cause)(txn, run)
 
 
-def _enter(txn: Transaction, run: Run) -> None:
+def _add_cause(txn: Transaction, run: Run) -> None:
     step, detail = "", run.reason[:200]
     if not run.live:
         detail, event = failure(txn, run)
@@ -65,14 +65,14 @@ def _enter(txn: Transaction, run: Run) -> None:
     txn.put(_CAUSES + cause, keyspace.u64(keyspace.number_of(txn.get(_CAUSES + cause)) + 1))
 
 
-def _leave(txn: Transaction, run: Run) -> None:
+def _remove_cause(txn: Transaction, run: Run) -> None:
     entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
     assert entry is not None, "a run that is counted has its cause"
     txn.delete(_CAUSE_OF_RUN + run.id.encode())
     txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
     key = _CAUSES + entry[:-8]
-    if left := keyspace.number_of(txn.get(key)) - 1:
-        txn.put(key, keyspace.u64(left))
+    if remaining := keyspace.number_of(txn.get(key)) - 1:
+        txn.put(key, keyspace.u64(remaining))
     else:
         txn.delete(key)
 
@@ -93,11 +93,11 @@ def failure(
 
 def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
     """Return the number of runs by status, workflow and version. Complete once the cursor is `ALL`."""
-    prefix, found = keyspace.count_key(_TOTALS), {}
+    prefix, totals = keyspace.count_key(_TOTALS), {}
     for key, data in reader.scan(prefix):
         status, version, name = key[len(prefix) :].decode().split("/", 2)
-        found[status, name, int(version)] = keyspace.number_of(data)
-    return found
+        totals[status, name, int(version)] = keyspace.number_of(data)
+    return totals
 
 
 def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:

@@ -41,16 +41,16 @@ def once(context: CommandContext, key: bytes, request: str, change: Callable[[],
     """
     if not check_request(request):
         return change()
-    mark = blake2b(request.encode(), digest_size=16).digest()
+    digest = blake2b(request.encode(), digest_size=16).digest()
     stored = context.txn.get(key)
-    known = [] if stored is None else unpack_record(stored)
-    for each, answer in known:
-        if each == mark:
-            told: Result = answer
-            return told
+    results = [] if stored is None else unpack_record(stored)
+    for seen_digest, seen_result in results:
+        if seen_digest == digest:
+            earlier: Result = seen_result
+            return earlier
     try:
         result = change()
     except Refused as refused:  # Raised before anything is changed.
         result = ["refused", refused.kind, str(refused)]
-    context.txn.put(key, pack_record([*known, [mark, result]][-REQUESTS_KEPT:]))
+    context.txn.put(key, pack_record([*results, [digest, result]][-REQUESTS_KEPT:]))
     return result

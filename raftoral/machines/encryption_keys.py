@@ -51,19 +51,19 @@ def active(reader: Reader) -> list[bytes]:
     return [] if data is None else unpack_record(data)
 
 
-def shared(known: Collection[Report]) -> set[bytes]:
+def shared(reported: Collection[Report]) -> set[bytes]:
     """Return the ids that are in all reported key files."""
-    files = [set(each.ids) for each in known if each.source == FILE]
+    files = [set(each.ids) for each in reported if each.source == FILE]
     return set.intersection(*files) if files else set()
 
 
 def due(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
     """Return the keys to activate now. There can be several if key files were merged in different orders."""
-    known = reports(reader, nodes).values()
-    if len(known) < len(nodes):
+    reported = reports(reader, nodes).values()
+    if len(reported) < len(nodes):
         return []
-    everywhere, used = shared(known), active(reader)
-    newest = (key for each in known for key in [k for k in each.ids if k in everywhere][-1:])
+    common, used = shared(reported), active(reader)
+    newest = (key for each in reported for key in [k for k in each.ids if k in common][-1:])
     return [key for key in dict.fromkeys(newest) if key not in used]
 
 

@@ -1,6 +1,6 @@
 """State that a group derives from single events: timers, searchable checkpoints and attempts in flight.
 
-These functions both apply a settlement and rebuild the state from a whole history. Only `check_fired` can refuse.
+These functions both apply a settlement and rebuild the state from a whole history. Only `check_timer_due` can refuse.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ if TYPE_CHECKING:
     from raftoral.replay.history import ActivityEnded, CellSet, HeartbeatNoted, TimerStarted
 
 
-def cell_set(context: CommandContext, run: Run, event: CellSet) -> Run:
+def index_checkpoint(context: CommandContext, run: Run, event: CellSet) -> Run:
     """Update the search index if the checkpoint is searchable."""
     if event.path in run.search:
         search.put(context, run, event.path, event.value)
     return run
 
 
-def timer_set(context: CommandContext, run: Run, event: TimerStarted) -> Run:
+def start_timer(context: CommandContext, run: Run, event: TimerStarted) -> Run:
     """Store a timer's due time."""
     context.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
     return run
 
 
-def check_fired(context: CommandContext, run: Run, path: str) -> None:
+def check_timer_due(context: CommandContext, run: Run, path: str) -> None:
     """Raise `Refused` if the timer is not set or not yet due."""
     due = context.txn.get(keyspace.timer_key(run.id, path))
     if due is None:
@@ -41,33 +41,35 @@ def check_fired(context: CommandContext, run: Run, path: str) -> None:
         raise Refused("early", f"timer `{path}` is not due yet")
 
 
-def timer_over(txn: Transaction, run: Run, path: str) -> None:
+def delete_timer(txn: Transaction, run: Run, path: str) -> None:
     """Delete a timer, if it exists."""
     txn.delete(keyspace.timer_key(run.id, path))
 
 
-def attempt_failed(context: CommandContext, run: Run, event: AttemptFailed) -> Run:
+def record_failure(context: CommandContext, run: Run, event: AttemptFailed) -> Run:
     """Store a failure if it belongs outside the history. Any failure discards the last heartbeat."""
     data = encode(event, floats=True)
     if is_beside(data):
-        return _keep_beside(context.txn, run, event.path, [data])
-    return attempt_over(context, run, event)
+        return _store_outside_history(context.txn, run, event.path, [data])
+    return clear_attempts(context, run, event)
 
 
-def heartbeat_noted(context: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
+def record_heartbeat(context: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
     """Store an attempt's latest heartbeat, keeping the previous attempt's failure."""
-    known = context.txn.get(keyspace.attempts_key(run.id, event.path))
-    events = [] if known is None else unpack_record(known)
+    stored = context.txn.get(keyspace.attempts_key(run.id, event.path))
+    events = [] if stored is None else unpack_record(stored)
     failed = [data for data in events if is_kind(data, AttemptFailed)]
-    return _keep_beside(context.txn, run, event.path, [*failed, encode(event, floats=True)])
+    return _store_outside_history(
+        context.txn, run, event.path, [*failed, encode(event, floats=True)]
+    )
 
 
-def _keep_beside(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
+def _store_outside_history(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
     txn.put(keyspace.attempts_key(run.id, path), pack_record(events))
     return run._replace(beside=run.beside + 1)
 
 
-def attempt_over(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
+def clear_attempts(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Delete the events of a step that are stored outside the history."""
     if run.beside:
         context.txn.delete(keyspace.attempts_key(run.id, event.path))

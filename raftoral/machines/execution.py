@@ -112,35 +112,35 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
     commands.Grant: lifecycle.grant,
     commands.Park: lifecycle.park,
     commands.RetryRun: generations.retry,
-    commands.Adopt: generations.adopt,
+    commands.Adopt: generations.fork,
     commands.Forget: retention.forget,
     commands.Retain: retention.retain,
     commands.Signal: mail.signal,
     commands.SetAside: mail.set_aside,
     commands.Update: mail.update,
     commands.CompleteCallback: callbacks.complete,
-    commands.BeatCallback: callbacks.beat,
-    commands.Passed: outbox.passed,
-    commands.OutboxDone: outbox.done,
-    commands.ChildEnded: lifecycle.child_done,
+    commands.BeatCallback: callbacks.heartbeat,
+    commands.Passed: outbox.advance_watermark,
+    commands.OutboxDone: outbox.acknowledge,
+    commands.ChildEnded: lifecycle.child_ended,
     commands.PutSchedule: schedules.put,
     commands.PauseSchedule: schedules.pause,
     commands.ResumeSchedule: schedules.resume,
     commands.DropSchedule: schedules.drop,
-    commands.Fired: schedules.fired,
+    commands.Fired: schedules.fire,
     commands.Backfill: schedules.backfill,
     commands.ScheduledEnded: schedules.run_ended,
     commands.ScheduledLive: schedules.run_live,
     commands.ReportEnd: scheduled_runs.report_end,
-    commands.NotBegun: schedules.not_begun,
-    commands.PutQueue: queues.put,
-    commands.AskPermits: queues.ask,
-    commands.TendQueues: queues.tend,
+    commands.NotBegun: schedules.not_started,
+    commands.PutQueue: queues.set_limits,
+    commands.AskPermits: queues.apply_turn,
+    commands.TendQueues: queues.expire_and_grant,
     commands.Publish: owners.publish,
     commands.TakeOver: owners.take_over,
     commands.HandOver: owners.hand_over,
     commands.Migrate: owners.migrate,
-    commands.CountRuns: listing.count_more,
+    commands.CountRuns: listing.count_runs,
     commands.KeepOwners: audit.keep_owners,
     commands.OwnSlots: owners.own_slots,
 }
@@ -152,12 +152,12 @@ def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
         command = commands.decode(data)
         handler = _HANDLERS.get(type(command))
         if handler is not None:
-            return _whole(context, handler, command)
+            return _apply_atomically(context, handler, command)
         match command:
             case commands.Many(many) if depth == 0:
                 return ["ok", [_apply(context, each, depth=1) for each in many]]
             case commands.Delivered() if depth <= 1:
-                return _delivered(context, command)
+                return _apply_delivered(context, command)
             case commands.Legacy(inner) if depth == 0:
                 from raftoral.machines.legacy import entries  # Only migrated logs need it.
 
@@ -165,7 +165,7 @@ def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
                 context.events.append(Rewritten())
                 return ["ok"]
             case commands.By() if depth == 0:
-                return _by(context, command)
+                return _apply_with_sender(context, command)
             case _:
                 return ["refused", "usage", f"an execution group knows no `{command.tag}` here"]
     except UsageError as error:
@@ -177,32 +177,32 @@ def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
         return ["refused", refused.kind, str(refused)]
 
 
-def _whole(
+def _apply_atomically(
     context: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
 ) -> Result:
     """Run a handler atomically: its writes go to an overlay, which is discarded if it raises."""
-    draft = Overlay(context.txn)
-    playing = CommandContext(draft, context.index, context.now, [], context.origin)
-    result = handler(playing, command)
-    draft.pour(context.txn)
-    context.events += playing.events
+    overlay = Overlay(context.txn)
+    nested = CommandContext(overlay, context.index, context.now, [], context.origin)
+    result = handler(nested, command)
+    overlay.pour(context.txn)
+    context.events += nested.events
     return result
 
 
-def _by(context: CommandContext, command: commands.By) -> Result:
+def _apply_with_sender(context: CommandContext, command: commands.By) -> Result:
     """Apply a command and record its sender. A refused or duplicate one emits no events and is not recorded."""
     result = _apply(context, command.command, depth=2)
     if result[0] == "ok" and context.events:
-        asked = commands.decode(command.command)
-        if run_id := getattr(asked, "run_id", ""):
-            what = f"{asked.tag} {getattr(asked, 'name', '')}".strip()
-            audit.note_action(context, run_id, command.who, what)
+        wrapped = commands.decode(command.command)
+        if run_id := getattr(wrapped, "run_id", ""):
+            what = f"{wrapped.tag} {getattr(wrapped, 'name', '')}".strip()
+            audit.record_action(context, run_id, command.who, what)
     return result
 
 
-def _delivered(context: CommandContext, command: commands.Delivered) -> Result:
+def _apply_delivered(context: CommandContext, command: commands.Delivered) -> Result:
     """Apply a command from another group, unless it is a late duplicate."""
-    if not outbox.take(context, command.group, command.number, command.low):
+    if not outbox.accept(context, command.group, command.number, command.low):
         return ["ok", "passed"]
     context.origin = (command.group, command.number)
     try:

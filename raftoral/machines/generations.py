@@ -30,11 +30,11 @@ from raftoral.machines import (
     starting,
 )
 from raftoral.machines.commands import RESUME, RESUME_ANEW
-from raftoral.machines.context import Refused, check_slot, found
+from raftoral.machines.context import Refused, check_slot, get_run
 from raftoral.machines.events import Regenerated
 from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import COMPLETED, NEVER, RUNNING, Run
-from raftoral.machines.starting import check_room, does_same, in_queue, taken
+from raftoral.machines.starting import check_capacity, enqueue, has_same_input, id_reserved
 from raftoral.replay import history
 from raftoral.replay.history import (
     CancelRequested,
@@ -58,7 +58,7 @@ FORK_BYTES_MAX: Final = 384 * 1024
 
 
 # ------------------------------------------------------------------ continue as new
-def restart(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
+def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     """Start the next generation of a run with a new input.
 
     The run keeps its owner, its mailboxes and the message ids that it has seen. Timers, callbacks and searchable
@@ -67,11 +67,11 @@ def restart(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int
     started = history.decode(runs.event(context.txn, run, Position(0)))
     assert isinstance(started, RunStarted), "it is the first event of each history"
     rules = max(started.rules, starting.checked_rules(rules))
-    children.leave_all(context, run)
-    clear(context, run)
-    keyspace.clear(context.txn, keyspace.again_key(run.id, ""))
+    children.close_all(context, run)
+    clear_derived_state(context, run)
+    keyspace.clear(context.txn, keyspace.dropped_step_key(run.id, ""))
     parent = children.parent_of(run.parent)
-    begun = run._replace(
+    next_run = run._replace(
         generation=run.generation + 1,
         keys=run.generation + 1,
         epoch=Epoch(context.index),
@@ -87,23 +87,23 @@ def restart(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int
             event.input,
             context.now,
             "" if parent is None else parent.id,
-            begun.generation,
+            next_run.generation,
             rules,
         )
     ]
     if run.paused is not None:
         events.append(history.Paused(run.paused))
-    return store(context, run, begun, events, [context.now] * len(events))
+    return store_history(context, run, next_run, events, [context.now] * len(events))
 
 
-def clear(context: CommandContext, run: Run) -> None:
+def clear_derived_state(context: CommandContext, run: Run) -> None:
     """Delete the state that was derived from a run's history. Mailboxes are kept."""
     search.clear(context.txn, run)
     for section in (b"t/", b"k/", b"p/"):
         keyspace.clear(context.txn, keyspace.run_prefix(run.id) + section)
 
 
-def store(
+def store_history(
     context: CommandContext,
     old: Run | None,
     run: Run,
@@ -118,8 +118,8 @@ def store(
         run = runs.append(context.txn, run, [encode(event, floats=True)], at)
     runs.put(context.txn, run, old)
     if old is not None:
-        ended = retention.age(context) if old.live else old.ended_age
-        runs.keep_generation(context.txn, old, ended)
+        ended_age = retention.age(context) if old.live else old.ended_age
+        runs.keep_generation(context.txn, old, ended_age)
     context.events.append(Regenerated(run))
     return run
 
@@ -127,7 +127,7 @@ def store(
 # ------------------------------------------------------------------ retry
 def retry(context: CommandContext, command: commands.RetryRun) -> Result:
     """Retry a run that ended without completing, from just before the cause of its end."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     if run.generation > command.generation:
         return ["ok", "retried", run.generation]
     if run.generation < command.generation:
@@ -141,88 +141,92 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
             f"run {run.id} is {run.status}; only a run that failed, was cancelled or terminated "
             "can be retried",
         )
-    run = _go_on(context, run, renewed=command.new_keys, thorough=command.thorough)
+    run = _retry_ended(context, run, renewed=command.new_keys, thorough=command.thorough)
     return ["ok", "retried", run.generation]
 
 
 def start(context: CommandContext, command: commands.StartRun) -> Result:
     """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
-    known = runs.find(context.txn, command.run_id)
+    existing = runs.find(context.txn, command.run_id)
     if (
         command.policy in (RESUME, RESUME_ANEW)
-        and known is not None
-        and known.parent != command.parent
-        and does_same(known, command)
+        and existing is not None
+        and existing.parent != command.parent
+        and has_same_input(existing, command)
     ):
-        if known.live and known.cancel_asked:
-            raise Refused("unavailable", f"run {known.id} was asked to stop, and has not ended yet")
-        if not known.live and known.status != COMPLETED:
-            _go_on(context, known, renewed=command.policy == RESUME_ANEW, thorough=command.thorough)
+        if existing.live and existing.cancel_asked:
+            raise Refused(
+                "unavailable", f"run {existing.id} was asked to stop, and has not ended yet"
+            )
+        if not existing.live and existing.status != COMPLETED:
+            _retry_ended(
+                context, existing, renewed=command.policy == RESUME_ANEW, thorough=command.thorough
+            )
     result = starting.start(context, command)
-    if command.thorough and known is not None and not known.live and result[1] == "started":
-        scheduled_runs.announce(context, known)
+    if command.thorough and existing is not None and not existing.live and result[1] == "started":
+        scheduled_runs.notify_live(context, existing)
     return result
 
 
-def _go_on(context: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
+def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
     Repeated attempts keep their idempotency keys, unless ``renewed`` is set.
     """
-    check_room(context.txn)
-    old = [history.decode(data) for data in runs.history(context.txn, run.id)]
+    check_capacity(context.txn)
+    old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     times = runs.times(context.txn, run.id)
-    cut = truncation.for_retry(old, thorough=thorough)
-    for event in map(old.__getitem__, cut.dropped):
+    cut = truncation.for_retry(old_events, thorough=thorough)
+    for event in map(old_events.__getitem__, cut.dropped):
         if isinstance(event, SignalReceived | UpdateAnswered):
-            mail.put_back(context.txn, run.id, event)
-    events = [old[position] for position in cut.kept]
-    dropped = map(old.__getitem__, cut.dropped)
-    reuse.remember(context, run, dropped, cut.undone, cut.handled, renewed=renewed)
-    reuse.keep_parts(context, run, old, events, cut.undone)
+            mail.restore(context.txn, run.id, event)
+    events = [old_events[position] for position in cut.kept]
+    dropped = map(old_events.__getitem__, cut.dropped)
+    reuse.record_dropped(context, run, dropped, cut.undone, cut.handled, renewed=renewed)
+    reuse.store_parts(context, run, old_events, events, cut.undone)
     if renewed:
         reuse.renew_keys(context, run, events)
-    clear(context, run)
+    clear_derived_state(context, run)
     outbox.drop(context.txn, run.untold)
-    begun = run._replace(
+    next_run = run._replace(
         generation=run.generation + 1,
         ended_at=NEVER,
         ended_age=NEVER,
         untold=0,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
     )
-    begun = owners.housed(context, begun)
-    if begun.queue:
-        begun = in_queue(context, begun, *begun.queue[1:])
+    next_run = owners.with_new_owner(context, next_run)
+    if next_run.queue:
+        next_run = enqueue(context, next_run, *next_run.queue[1:])
     for opening in truncation.open_steps(events).values():
         if isinstance(opening, ChildRequested):
-            children.ask(context, begun, opening)  # The child was closed when the run ended.
-    kept = [times[position] for position in cut.kept]
+            children.request(context, next_run, opening)  # The child was closed when the run ended.
+    kept_times = [times[position] for position in cut.kept]
     if thorough:
-        scheduled_runs.announce(context, begun)
+        scheduled_runs.notify_live(context, next_run)
         if not cut.takes_back:
-            _renew_limits(context, events, kept)
-    rebuild(context, begun, events)
+            _renew_limits(context, events, kept_times)
+    rebuild(context, next_run, events)
     if cut.takes_back:
         events.append(history.CompensationsRetried())
-        kept.append(context.now)
-    if begun.queue:
-        events.append(history.Paused(queued_runs.reason_of(begun)))
-        kept.append(context.now)
-    return store(context, run, begun, events, kept)
+        kept_times.append(context.now)
+    if next_run.queue:
+        events.append(history.Paused(queued_runs.reason_of(next_run)))
+        kept_times.append(context.now)
+    return store_history(context, run, next_run, events, kept_times)
 
 
 def _renew_limits(context: CommandContext, events: list[Event], times: list[Millis]) -> None:
     """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored."""
-    waiting = truncation.open_steps(events)
+    open_steps = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
-    for at, event in reversed([*enumerate(events)]):
+    for position, event in reversed([*enumerate(events)]):
         if isinstance(event, history.LimitsRenewed):
-            renewed_at = max(renewed_at, times[at])
-        elif isinstance(event, history.CallbackOpened) and event.due and event.path in waiting:
+            renewed_at = max(renewed_at, times[position])
+        elif isinstance(event, history.CallbackOpened) and event.due and event.path in open_steps:
             # The group enforces this deadline itself, so it has to be moved in the event.
-            idle = max(0, context.now - max(times[at], renewed_at))
-            events[at] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
+            idle = max(0, context.now - max(times[position], renewed_at))
+            events[position] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
             is_needed = True
     if is_needed:
         events.append(history.LimitsRenewed())
@@ -234,42 +238,42 @@ def rebuild(context: CommandContext, run: Run, events: Sequence[Event]) -> None:
     for event in events:
         match event:
             case history.CellSet():
-                event_state.cell_set(context, run, event)
+                event_state.index_checkpoint(context, run, event)
             case history.TimerStarted():
-                event_state.timer_set(context, run, event)
+                event_state.start_timer(context, run, event)
             case history.TimerFired(path) | history.SignalReceived(path):
-                event_state.timer_over(context.txn, run, path)
+                event_state.delete_timer(context.txn, run, path)
             case history.CallbackOpened():
-                callbacks.note_opened(context, run, event)
+                callbacks.record_opened(context, run, event)
             case history.CallbackEnded():
-                callbacks.note_done(context.txn, run, event)
+                callbacks.record_completed(context.txn, run, event)
             case _:
                 pass
 
 
 # ------------------------------------------------------------------ fork
-def adopt(context: CommandContext, command: commands.Adopt) -> Result:
+def fork(context: CommandContext, command: commands.Adopt) -> Result:
     """Fork: start a run from the first events of another."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
     check_slot(context.txn, command.run_id)
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
-    known = runs.find(context.txn, command.run_id)
-    if known is not None:
+    existing = runs.find(context.txn, command.run_id)
+    if existing is not None:
         same = (source, command.name, command.version)
-        if (known.source, known.name, known.version) != same:
-            raise Refused("run_conflict", f"run {known.id} exists; fork under another id")
-        return ["ok", "joined", known.version]
-    check_room(context.txn)
-    events = _prefix(command)
+        if (existing.source, existing.name, existing.version) != same:
+            raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
+        return ["ok", "joined", existing.version]
+    check_capacity(context.txn)
+    events = _decode_prefix(command)
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(bare(pack(started.input, floats=True))).digest()
-    gone = purged_runs.find(context.txn, command.run_id)
-    if gone is not None:
-        work = purged_runs.work_of(command.name, input_hash)
-        raise taken(command.run_id, gone, same=gone.work == work)
+    tombstone = purged_runs.find(context.txn, command.run_id)
+    if tombstone is not None:
+        work = purged_runs.work_digest(command.name, input_hash)
+        raise id_reserved(command.run_id, tombstone, same=tombstone.work == work)
     retention.check_cleared(context.txn, command.run_id)
     run = Run(
         command.run_id,
@@ -293,7 +297,7 @@ def adopt(context: CommandContext, command: commands.Adopt) -> Result:
         retention=command.retention,
         id_retention=command.id_retention,
     )
-    run = owners.housed(context, run)
+    run = owners.with_new_owner(context, run)
     events[0] = started._replace(
         version=run.version,
         meaning_hash=run.meaning_hash,
@@ -305,11 +309,11 @@ def adopt(context: CommandContext, command: commands.Adopt) -> Result:
     if command.renews:
         _renew_limits(context, events, times)
     rebuild(context, run, events)
-    store(context, None, run, events, times)
+    store_history(context, None, run, events, times)
     return ["ok", "started", run.version]
 
 
-def _prefix(command: commands.Adopt) -> list[Event]:
+def _decode_prefix(command: commands.Adopt) -> list[Event]:
     """Decode the events of a fork, and check that they are a valid prefix of a history."""
     if sum(map(len, command.events)) > FORK_BYTES_MAX:
         raise LimitExceeded(

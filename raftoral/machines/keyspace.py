@@ -71,10 +71,10 @@ if TYPE_CHECKING:
 CLOCK: Final = b"c"
 MEMBERS: Final = b"k"
 SLOT_MAP: Final = b"s"
-LACKING: Final = b"b"
+MISSING_CODE: Final = b"b"
 LAST_MESSAGE: Final = b"y"
 MESSAGES: Final = b"x/"
-EXPECTED: Final = b"w/"
+WATERMARKS: Final = b"w/"
 SCHEDULES: Final = b"z/"
 DUE: Final = b"d/"
 LIVE: Final = b"a/"
@@ -85,8 +85,8 @@ LISTS: Final = b"l/"
 AGE: Final = b"t"
 REMOVED_IDS: Final = b"i/"
 FREE_IDS: Final = b"j/"
-BEGAN: Final = b"v/"
-LEFT_OVER: Final = b"u"
+STARTED_BY: Final = b"v/"
+PARTIAL_DELETE: Final = b"u"
 STARTS: Final = b"f/"
 STOPPING: Final = b"S/"
 MIGRATED: Final = b"M/"
@@ -158,7 +158,7 @@ def attempts_key(run_id: RunId, path: str) -> bytes:
     return run_prefix(run_id) + b"p/" + path.encode()
 
 
-def again_key(run_id: RunId, path: str) -> bytes:
+def dropped_step_key(run_id: RunId, path: str) -> bytes:
     """Return the key of the record of a step that a retry dropped."""
     return run_prefix(run_id) + b"d/" + path.encode()
 
@@ -201,9 +201,9 @@ def facet(*what: str | bytes) -> bytes:
     return blake2b(pack_record(what), digest_size=8).digest()
 
 
-def list_key(which: bytes, started_at: int, run_id: str) -> bytes:
+def list_key(facet_hash: bytes, started_at: int, run_id: str) -> bytes:
     """Return a run's key in the index of runs with one facet, which is ordered by start time."""
-    return LISTS + which + u64(started_at) + run_id.encode()
+    return LISTS + facet_hash + u64(started_at) + run_id.encode()
 
 
 def message_key(number: int) -> bytes:
@@ -211,19 +211,19 @@ def message_key(number: int) -> bytes:
     return MESSAGES + u64(number)
 
 
-def expected_key(group: int) -> bytes:
+def watermark_key(group: int) -> bytes:
     """Return the key of the watermark of ``group``: its oldest message that may still arrive."""
-    return EXPECTED + u64(group)
+    return WATERMARKS + u64(group)
 
 
-def began_prefix(group: int) -> bytes:
+def started_by_prefix(group: int) -> bytes:
     """Return the prefix of the runs that messages from ``group`` started."""
-    return BEGAN + u64(group)
+    return STARTED_BY + u64(group)
 
 
-def began_key(group: int, number: int, run_id: str) -> bytes:
+def started_by_key(group: int, number: int, run_id: str) -> bytes:
     """Return the key of a run that one message started."""
-    return began_prefix(group) + u64(number) + run_id.encode()
+    return started_by_prefix(group) + u64(number) + run_id.encode()
 
 
 def schedule_key(schedule: str) -> bytes:
@@ -251,22 +251,22 @@ def count_key(what: str) -> bytes:
     return b"n/" + what.encode()
 
 
-def add(txn: Transaction, what: str, more: int) -> int:
+def add(txn: Transaction, what: str, delta: int) -> int:
     """Add to a counter and return its new value."""
     key = count_key(what)
-    count = number_of(txn.get(key)) + more
+    count = number_of(txn.get(key)) + delta
     assert count >= 0, f"fewer than no {what}"
     txn.put(key, u64(count))
     return count
 
 
-def clear_beside_history(txn: Transaction, run_id: str) -> None:
+def clear_except_history(txn: Transaction, run_id: str) -> None:
     """Delete all keys of a run except the events of its generations."""
     prefix = run_prefix(run_id)
     events = prefix + b"h/"
     before = takewhile(lambda key: key < events, (key for key, _ in txn.scan(prefix)))
-    behind = (key for key, _ in txn.scan(prefix, prefix_end(events) or b""))
-    for key in [*before, *behind]:
+    after = (key for key, _ in txn.scan(prefix, prefix_end(events) or b""))
+    for key in [*before, *after]:
         txn.delete(key)
 
 
@@ -279,6 +279,6 @@ def clear(txn: Transaction, prefix: bytes) -> None:
 def clear_sections(txn: Transaction, run_id: str, sections: Sequence[bytes]) -> None:
     """Delete several sections of a run in one scan. They must sort after its history."""
     prefix = run_prefix(run_id)
-    doomed = tuple(prefix + section for section in sections)
-    for key in [key for key, _ in txn.scan(prefix, min(doomed)) if key.startswith(doomed)]:
+    prefixes = tuple(prefix + section for section in sections)
+    for key in [key for key, _ in txn.scan(prefix, min(prefixes)) if key.startswith(prefixes)]:
         txn.delete(key)

@@ -18,8 +18,8 @@ from raftoral.machines import (
     restored_runs,
     runs,
 )
-from raftoral.machines.appends import arrive, finish
-from raftoral.machines.context import Refused, canonical, found
+from raftoral.machines.appends import append_arrival, end_run
+from raftoral.machines.context import Refused, get_run, unpack_canonical
 from raftoral.machines.events import Parked
 from raftoral.machines.retry import truncation
 from raftoral.machines.runs import PARKED, PAUSED, RUNNING, TERMINATED
@@ -64,7 +64,7 @@ def check_live(run: Run) -> None:
 
 def cancel(context: CommandContext, command: commands.Cancel) -> Result:
     """Request that a run stop: `Cancelled` is raised in its code at the next effect. Idempotent."""
-    return _asked(context, command, _cancel)
+    return _apply_once(context, command, _cancel)
 
 
 def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Result:
@@ -73,9 +73,9 @@ def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Resu
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
     if queued_runs.waits(run):
-        _release(context, _unparked(context, run))  # Otherwise it could not end before its turn.
-        run = found(context, run.id)
-    arrive(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
+        _release(context, _unpark(context, run))  # Otherwise it could not end before its turn.
+        run = get_run(context, run.id)
+    append_arrival(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
 
 
@@ -106,7 +106,7 @@ def park(context: CommandContext, command: commands.Park) -> Result:
 
 def terminate(context: CommandContext, command: commands.Terminate) -> Result:
     """End a run immediately."""
-    return _asked(context, command, _terminate)
+    return _apply_once(context, command, _terminate)
 
 
 def _terminate(context: CommandContext, run: Run, command: commands.Terminate) -> Result:
@@ -114,13 +114,13 @@ def _terminate(context: CommandContext, run: Run, command: commands.Terminate) -
         return ["ok", TERMINATED]
     check_live(run)
     failure: Value = ["Terminated", check_reason(command.reason), {}]
-    finish(context, run, history.RunEnded(TERMINATED, failure))
+    end_run(context, run, history.RunEnded(TERMINATED, failure))
     return ["ok", TERMINATED]
 
 
 def skip(context: CommandContext, command: commands.SkipStep) -> Result:
     """Skip a compensation that will never succeed. The workflow continues as if it had succeeded."""
-    return _asked(context, command, _skip)
+    return _apply_once(context, command, _skip)
 
 
 def _skip(context: CommandContext, run: Run, command: commands.SkipStep) -> Result:
@@ -131,20 +131,24 @@ def _skip(context: CommandContext, run: Run, command: commands.SkipStep) -> Resu
             f"only a compensation can be skipped; that of step `{path}` is `{UNDO}{path}`"
         )
     events = [history.decode(data) for data in runs.history(context.txn, run.id)]
-    done = path.removeprefix(UNDO)
-    if not any(isinstance(event, history.ActivityEnded) and event.path == done for event in events):
-        raise UsageError(f"run {run.id} has not done a step `{done}`, so there is nothing to skip")
-    if done in truncation.compensated(events):
+    step_path = path.removeprefix(UNDO)
+    if not any(
+        isinstance(event, history.ActivityEnded) and event.path == step_path for event in events
+    ):
+        raise UsageError(
+            f"run {run.id} has not done a step `{step_path}`, so there is nothing to skip"
+        )
+    if step_path in truncation.compensated(events):
         raise UsageError(
             f"run {run.id} does not try `{path}` any more, so there is nothing to skip"
         )
-    arrive(context, run, run, history.StepSkipped(path, reason))
+    append_arrival(context, run, run, history.StepSkipped(path, reason))
     return ["ok", "skipped"]
 
 
 def pause(context: CommandContext, command: commands.Pause) -> Result:
     """Stop the owner from starting new steps. Steps in flight are still settled."""
-    return _asked(context, command, _pause)
+    return _apply_once(context, command, _pause)
 
 
 def _pause(context: CommandContext, run: Run, command: commands.Pause) -> Result:
@@ -155,55 +159,56 @@ def _pause(context: CommandContext, run: Run, command: commands.Pause) -> Result
         return ["ok", PAUSED]
     reason = check_reason(command.reason)
     if withdraws:
-        queued_runs.leave(context, run)
-    _hold(context, run, run._replace(user_paused=separate, needs_permit=withdraws), reason)
+        queued_runs.release(context, run)
+    _set_paused(context, run, run._replace(user_paused=separate, needs_permit=withdraws), reason)
     return ["ok", PAUSED]
 
 
-def _hold(context: CommandContext, old: Run, run: Run, reason: str) -> None:
+def _set_paused(context: CommandContext, old: Run, run: Run, reason: str) -> None:
     paused = run._replace(
         paused=reason,
         status=status_of(run.owner, reason, run.fault),
         reason=reason if run.owner and not run.fault else run.reason,
     )
-    arrive(context, old, paused, history.Paused(reason))
+    append_arrival(context, old, paused, history.Paused(reason))
 
 
 def resume(context: CommandContext, command: commands.Resume) -> Result:
     """Lift a pause. A run that waits in its queue, and was not paused by a user, starts ahead of its turn."""
     if context.origin is not None:
-        run = found(context, command.run_id)
+        run = get_run(context, command.run_id)
         if run.user_paused or run.needs_permit:
             # A grant from a node that has not yet seen the end of the upgrade.
             return grant(context, commands.Grant(run.id, command.request))
-    return _asked(context, command, _resume)
+    return _apply_once(context, command, _resume)
 
 
 def _resume(context: CommandContext, run: Run, _command: commands.Resume) -> Result:
     check_live(run)
     if queued_runs.is_withdrawn(run) and not run.cancel_asked:
-        place = queued_runs.ask(context, run, *run.queue[1:]).queue
-        run = _unparked(context, run)
-        _hold(
-            context, run, run._replace(queue=place, user_paused=False), queued_runs.reason_of(run)
+        queue_entry = queued_runs.request_permit(context, run, *run.queue[1:]).queue
+        run = _unpark(context, run)
+        _set_paused(
+            context,
+            run,
+            run._replace(queue=queue_entry, user_paused=False),
+            queued_runs.reason_of(run),
         )
         return ["ok", status_of(run.owner, queued_runs.reason_of(run))]
     return [
         "ok",
-        _release(
-            context, _unparked(context, run, confirm=restored_runs.is_confirmed_by_resume(run))
-        ),
+        _release(context, _unpark(context, run, confirm=restored_runs.is_confirmed_by_resume(run))),
     ]
 
 
-def _unparked(context: CommandContext, run: Run, *, confirm: bool = False) -> Run:
+def _unpark(context: CommandContext, run: Run, *, confirm: bool = False) -> Run:
     """Unpark a run so that its code is tried again: it may just have been slow. ``confirm`` clears `Run.restored`."""
     if not (run.fault or confirm):
         return run
-    tried = without_fault(context, run)._replace(restored=run.restored and not confirm)
-    runs.put(context.txn, tried, run)
-    context.events.append(Parked(tried))
-    return tried
+    unparked = without_fault(context, run)._replace(restored=run.restored and not confirm)
+    runs.put(context.txn, unparked, run)
+    context.events.append(Parked(unparked))
+    return unparked
 
 
 def _release(context: CommandContext, run: Run) -> str:
@@ -217,43 +222,43 @@ def _release(context: CommandContext, run: Run) -> str:
         status=status_of(run.owner, None, run.fault),
         reason=run.fault if run.owner else run.reason,
     )
-    arrive(context, run, resumed, history.Resumed())
+    append_arrival(context, run, resumed, history.Resumed())
     return resumed.status
 
 
 def grant(context: CommandContext, command: commands.Grant) -> Result:
     """Start a run that waits for this permit, or release the permit if the run no longer needs it."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     if not run.live or queued_runs.is_withdrawn(run) or run.queue[:1] != (command.session,):
         # A late duplicate of the request may have reached the queue after the run left it.
-        queued_runs.leave(context, run, command.session)
+        queued_runs.release(context, run, command.session)
         return ["ok", "returned"]
     return ["ok", _release(context, run) if queued_runs.waits(run) else run.status]
 
 
-def _asked(
+def _apply_once(
     context: CommandContext, command: C, change: Callable[[CommandContext, Run, C], Result]
 ) -> Result:
     """Look up the run and apply ``change`` to it, at most once per request id."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     key = keyspace.requests_key(run.id)
     return deduplication.once(context, key, command.request, lambda: change(context, run, command))
 
 
-def child_done(context: CommandContext, command: commands.ChildEnded) -> Result:
+def child_ended(context: CommandContext, command: commands.ChildEnded) -> Result:
     """Append a child's end to its parent's history. It is ignored if the parent no longer awaits it.
 
     The result is ok in both cases, since the child's group need not send the message again.
     """
-    value = canonical(command.value, "the end of a child")
+    value = unpack_canonical(command.value, "the end of a child")
     event = history.ChildEnded(command.path, command.ok, value)
     try:
         history.check(event)
     except CorruptionError as error:
         raise UsageError(str(error)) from None
     run = runs.find(context.txn, command.parent_id)
-    if run is None or not run.live or not children.awaited(context.txn, command):
+    if run is None or not run.live or not children.is_awaited(context.txn, command):
         return ["ok", "dropped"]
-    children.settle(context, run, command.path)
-    arrive(context, run, run, event)
+    children.remove_ended(context, run, command.path)
+    append_arrival(context, run, run, event)
     return ["ok", "told"]

@@ -81,11 +81,11 @@ class Filter:
         return Range(self.facet(), self.started_from, self.started_before)
 
 
-EVERY: Final = Filter()
+ALL_RUNS: Final = Filter()
 
 
 def newest_first(
-    reader: Reader, wanted: Filter = EVERY, before: tuple[Millis, RunId] | None = None
+    reader: Reader, wanted: Filter = ALL_RUNS, before: tuple[Millis, RunId] | None = None
 ) -> Iterator[Run]:
     """Yield the candidate runs for a filter, most recently started first.
 
@@ -133,14 +133,14 @@ class Counts:
 def counts(reader: Reader) -> Counts:
     """Return a group's totals. Each is read from a single key."""
 
-    def of(what: str) -> int:
+    def read_count(what: str) -> int:
         return keyspace.number_of(reader.get(keyspace.count_key(what)))
 
-    by_status = {each: of(each) for each in (*runs.LIVE, *runs.ENDED)}
-    return Counts(by_status, outbox.count(reader), of("schedules"))
+    by_status = {each: read_count(each) for each in (*runs.LIVE, *runs.ENDED)}
+    return Counts(by_status, outbox.count(reader), read_count("schedules"))
 
 
-def count_more(context: CommandContext, command: CountRuns) -> Result:
+def count_runs(context: CommandContext, command: CountRuns) -> Result:
     """Count the next batch of runs after the cursor; see `raftoral.machines.counters`."""
     txn, prefix = context.txn, keyspace.LISTS + keyspace.EVERYTHING
     cursor = txn.get(counters.CURSOR) or prefix

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import bare, pack, pack_record, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace, runs
-from raftoral.machines.context import Refused, canonical, check_sealed, found
+from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived
@@ -63,7 +63,7 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 # ------------------------------------------------------------------ delivering
 def signal(context: CommandContext, command: commands.Signal) -> Result:
     """Add a signal to its mailbox, unless it is a duplicate."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     if context.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
         return ["ok", "seen"]
     _deliver(context, run, SIGNAL, command.name, command.signal_id, command.payload)
@@ -72,13 +72,13 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
 
 def update(context: CommandContext, command: commands.Update) -> Result:
     """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     if context.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
         _deliver(context, run, UPDATE, command.name, command.update_id, command.payload)
         return ["ok", "delivered"]
-    told = _answer(context.txn, run, command.update_id)
-    if told is not None:
-        return ["ok", "answered", *told]
+    response = _stored_response(context.txn, run, command.update_id)
+    if response is not None:
+        return ["ok", "answered", *response]
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended without answering this update")
     return ["ok", "seen"]
@@ -92,7 +92,7 @@ def _deliver(
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
-    check_sealed(run, canonical(payload, f"the payload of a {kind.noun}"))
+    check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
     count_key = kind.count_key(run.id, name)
     number = keyspace.number_of(context.txn.get(count_key))
     if number - _oldest_number(context.txn, run.id, kind, name, number) >= MAILBOX_MAX:
@@ -115,12 +115,12 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 
 
 # ------------------------------------------------------------------ receiving
-def take(context: CommandContext, run: Run, event: SignalReceived) -> None:
+def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
     """Remove a received signal from its mailbox; refuse unless it is the oldest."""
     _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 
-def answer(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
+def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
     """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
     name, number = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
     data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
@@ -131,7 +131,7 @@ def answer(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
 
 def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     if not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
     seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
@@ -165,7 +165,7 @@ def _packed(mail_id: str, payload: Value) -> bytes:
     return bare(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
 
 
-def put_back(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:
+def restore(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:
     """Return a message to its mailbox, because a retry drops the event that received it."""
     kind, mail_id = UPDATE, event[1]
     if isinstance(event, SignalReceived):
@@ -200,11 +200,11 @@ def _aside_prefix(run_id: RunId) -> bytes:
 def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
     """Return the signals of a run that were set aside, ordered by id."""
     prefix = _aside_prefix(run_id)
-    found = []
+    signals = []
     for key, data in reader.scan(prefix):
         name, payload, reason, at = unpack_record(data)
-        found.append(Aside(key[len(prefix) :].decode(), name, unpack(payload), reason, at))
-    return found
+        signals.append(Aside(key[len(prefix) :].decode(), name, unpack(payload), reason, at))
+    return signals
 
 
 def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Value] | None:
@@ -213,11 +213,11 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
     A response becomes visible only once the checkpoints that result from the update are committed.
     """
     run = runs.find(reader, run_id)
-    told = None if run is None else _answer(reader, run, update_id)
-    return None if told is None else (told[0], unpack(told[1]))
+    response = None if run is None else _stored_response(reader, run, update_id)
+    return None if response is None else (response[0], unpack(response[1]))
 
 
-def _answer(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
+def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
     seen = reader.get(UPDATE.seen_key(run.id, update_id))
     match [] if seen is None or run.behind == update_id else unpack_record(seen):
         case [_, _, bool(ok), bytes(data)]:

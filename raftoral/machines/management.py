@@ -186,8 +186,8 @@ def _ids(reader: Reader, prefix: bytes) -> list[NodeId]:
 
 def staying(reader: Reader) -> list[NodeId]:
     """Return the nodes that are not leaving, ordered by id."""
-    going = leaving(reader)
-    return [each for each in _ids(reader, b"n/") if each not in going]
+    leaving_ids = leaving(reader)
+    return [each for each in _ids(reader, b"n/") if each not in leaving_ids]
 
 
 def gone(reader: Reader) -> dict[NodeId, Node]:
@@ -202,8 +202,8 @@ def is_gone(reader: Reader, node_id: NodeId) -> bool:
 
 def may_vote(reader: Reader) -> list[NodeId]:
     """Return the nodes that may vote, ordered by id: all except leaving nodes and in-memory learners."""
-    going = leaving(reader)
-    return [each.id for each in nodes(reader) if each.id not in going and not each.learns]
+    leaving_ids = leaving(reader)
+    return [each.id for each in nodes(reader) if each.id not in leaving_ids and not each.learns]
 
 
 def management_voters(reader: Reader) -> list[NodeId]:
@@ -245,21 +245,21 @@ def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
 
 def voters_told(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return an execution group's current and imminent voters, according to group 0."""
-    told = placed(reader, group)
-    if told is None:
+    reported = placed(reader, group)
+    if reported is None:
         return _members_of(reader, b"g/", group)
-    learning = [each.id for each in nodes(reader) if each.learns]
-    return [each for each in told[1] if each not in learning]
+    learner_ids = [each.id for each in nodes(reader) if each.learns]
+    return [each for each in reported[1] if each not in learner_ids]
 
 
 def resting(reader: Reader) -> list[GroupId]:
     """Return the groups whose reported members equal their target members."""
-    learning = learners(reader)
+    by_group = learners(reader)
     return [
         group
         for group, members in groups(reader).items()
-        if (told := placed(reader, group)) is not None
-        and told[1] == sorted([*members, *learning.get(group, ())])
+        if (reported := placed(reader, group)) is not None
+        and reported[1] == sorted([*members, *by_group.get(group, ())])
     ]
 
 
@@ -276,17 +276,17 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
     """
     if node_id not in moved_out(reader, group):
         return True
-    told = placed(reader, group)
-    return told is not None and node_id in told[1]
+    reported = placed(reader, group)
+    return reported is not None and node_id in reported[1]
 
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
     """Return whether the node is, or may be, a member of any execution group."""
-    learning = learners(reader)
+    by_group = learners(reader)
     return any(
-        node_id in (*members, *learning.get(group, ()))
-        or (told := placed(reader, group)) is None
-        or node_id in told[1]
+        node_id in (*members, *by_group.get(group, ()))
+        or (reported := placed(reader, group)) is None
+        or node_id in reported[1]
         for group, members in groups(reader).items()
     )
 
@@ -303,25 +303,30 @@ def after_removal(
         group: [each for each in members if each != node_id]
         for group, members in groups(reader).items()
     }
-    after = _filled(reader, without, [each for each in rest if each in living])
+    after = _fill_vacancies(reader, without, [each for each in rest if each in living])
     return {MANAGEMENT: rest[:MANAGEMENT_VOTERS_MAX], **after}
 
 
 def filled(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[NodeId]]:
     """Return the target voters of each group once its vacancies are filled from ``living``."""
-    return _filled(reader, groups(reader), [each for each in may_vote(reader) if each in living])
+    return _fill_vacancies(
+        reader, groups(reader), [each for each in may_vote(reader) if each in living]
+    )
 
 
-def _filled(
-    reader: Reader, meant: dict[GroupId, list[NodeId]], candidates: Sequence[NodeId], size: int = 0
+def _fill_vacancies(
+    reader: Reader,
+    targets: dict[GroupId, list[NodeId]],
+    candidates: Sequence[NodeId],
+    size: int = 0,
 ) -> dict[GroupId, list[NodeId]]:
     """Fill vacancies from ``candidates``, preferring the node with the fewest replicas, then the lowest id.
 
     Groups are filled up to ``size``, by default up to `size_kept`.
     """
-    load = Counter(each for members in meant.values() for each in members)
+    load = Counter(each for members in targets.values() for each in members)
     filled = {}
-    for group, members in meant.items():
+    for group, members in targets.items():
         filled[group] = members = list(members)
         while len(members) < (size or size_kept(reader, group)):
             free = [
@@ -366,7 +371,7 @@ class Management:
         try:
             match commands.decode(command):
                 case commands.FormCluster() as form:
-                    return _form(txn, form)
+                    return _form_cluster(txn, form)
                 case commands.SetReplicas(count):
                     _put_replicas(txn, count)
                     return ["ok"], (TopologyChanged(),)
@@ -384,12 +389,12 @@ class Management:
                     return _remove_node(txn, remove)
                 case commands.FillGroups(living):
                     return _fill_groups(txn, living)
-                case commands.Placed() as told:
-                    return _place(txn, told)
+                case commands.Placed() as placement:
+                    return _record_placement(txn, placement)
                 case commands.MoveMember() as swap:
                     return _move_member(txn, swap)
                 case commands.Closed() as closed:
-                    return _close(txn, closed)
+                    return _record_closed(txn, closed)
                 case commands.SetZone(node_id, zone):
                     return _set_zone(txn, node_id, zone)
                 case commands.ForgetNode(node_id):
@@ -401,7 +406,7 @@ class Management:
                 case commands.DeployAll() as deploy:
                     return _deploy_all(txn, index, now, deploy)
                 case commands.SetStanding() as new:
-                    return _stand(txn, now, new)
+                    return _set_standing(txn, now, new)
                 case commands.RollBack(name, version, since, bad, total):
                     seen = Outcomes(bad, total)
                     return ["ok", catalog.roll_back(txn, name, version, since, seen, now)], ()
@@ -441,7 +446,7 @@ class Management:
         return Millis(int.from_bytes(reader.get(_CLOCK) or b"", "big"))
 
 
-def _form(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
+def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
     name, count = form.cluster, form.groups
     formed = cluster(txn)
     if formed is not None:
@@ -500,43 +505,43 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
         raise UsageError("a joining node brings a nonce, so that it may ask again")
     joined = txn.get(b"j/" + command.nonce.encode())
     if joined is not None:
-        known = NodeId(int.from_bytes(joined, "big"))
-        if is_gone(txn, known):
+        node_id = NodeId(int.from_bytes(joined, "big"))
+        if is_gone(txn, node_id):
             raise UsageError(
-                f"the node of this data folder, {known}, was removed from the cluster; start with "
+                f"the node of this data folder, {node_id}, was removed from the cluster; start with "
                 "an empty --data folder to join as a new node"
             )
-        return ["ok", known], ()
+        return ["ok", node_id], ()
     if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
         raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
     present = list(nodes(txn))
-    new = NodeId(max((*(each.id for each in present), *gone(txn)), default=0) + 1)
-    stay = staying(txn)
-    former = node(txn, command.replaces) if command.replaces in stay else None
-    name = command.name or (former.name if former is not None else f"node-{new}")
+    new_id = NodeId(max((*(each.id for each in present), *gone(txn)), default=0) + 1)
+    remaining = staying(txn)
+    former = node(txn, command.replaces) if command.replaces in remaining else None
+    name = command.name or (former.name if former is not None else f"node-{new_id}")
     # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
     named = [
         each
         for each in present
-        if each.id in stay or not supports(cluster_format(txn), "former_names")
+        if each.id in remaining or not supports(cluster_format(txn), "former_names")
     ]
     if any(each.name == name and each != former for each in named):
         raise UsageError(
             f"a node called {name!r} is in the cluster already; start this one with another --name"
         )
-    learns = command.in_memory and _has_to_learn(
-        former, [each for each in present if each.id in stay]
+    is_learner = command.in_memory and _is_learner(
+        former, [each for each in present if each.id in remaining]
     )
-    txn.put(b"j/" + command.nonce.encode(), new.to_bytes(4, "big"))
+    txn.put(b"j/" + command.nonce.encode(), new_id.to_bytes(4, "big"))
     _put_node(
         txn,
         Node(
-            new,
+            new_id,
             name,
             command.address,
             command.http,
             in_memory=command.in_memory,
-            learns=learns,
+            learns=is_learner,
         ),
     )
     if former is not None:
@@ -544,21 +549,21 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
         _put_groups(
             txn,
             {
-                group: [new if each == former.id else each for each in members]
+                group: [new_id if each == former.id else each for each in members]
                 for group, members in groups(txn).items()
             },
         )
-    if learns:
-        _let_learn(txn, new)
+    if is_learner:
+        _assign_learner_groups(txn, new_id)
     else:
-        _put_groups(txn, _filled(txn, groups(txn), [new], replicas(txn)))
-    return ["ok", new], (TopologyChanged(),)
+        _put_groups(txn, _fill_vacancies(txn, groups(txn), [new_id], replicas(txn)))
+    return ["ok", new_id], (TopologyChanged(),)
 
 
-def _has_to_learn(former: Node | None, stay: list[Node]) -> bool:
+def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
     """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk."""
     if former is None:
-        return any(not each.in_memory for each in stay)
+        return any(not each.in_memory for each in remaining)
     if not former.in_memory:
         raise UsageError(
             f"this node would take the place of node {former.id} ({former.name}), which has a data "
@@ -567,15 +572,15 @@ def _has_to_learn(former: Node | None, stay: list[Node]) -> bool:
     return former.learns
 
 
-def _let_learn(txn: Transaction, new: NodeId) -> None:
+def _assign_learner_groups(txn: Transaction, node_id: NodeId) -> None:
     """Assign an in-memory node permanently to the groups with the fewest learners.
 
     It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
-    learning = {group: learners(txn).get(group, []) for group in groups(txn)}
-    share = -(-replicas(txn) * len(learning) // len(staying(txn)))
-    for group in sorted(learning, key=lambda each: (len(learning[each]), each))[:share]:
-        txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*learning[group], new]))
+    by_group = {group: learners(txn).get(group, []) for group in groups(txn)}
+    share = -(-replicas(txn) * len(by_group) // len(staying(txn)))
+    for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
+        txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
 
 
 def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
@@ -590,8 +595,8 @@ def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
                 txn.delete(key)
 
 
-def _put_groups(txn: Transaction, meant: dict[GroupId, list[NodeId]]) -> None:
-    for group, members in meant.items():
+def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
+    for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
         _put_moved_out(txn, group, [each for each in moved_out(txn, group) if each not in members])
         if incoming(txn, group) not in (NOBODY, *members):
@@ -614,20 +619,20 @@ def _put_node(txn: Transaction, new: Node) -> None:
 
 
 def _move_node(txn: Transaction, command: commands.MoveNode) -> tuple[Result, Sequence[Event]]:
-    known = node(txn, command.node)
-    if known is None:
+    existing = node(txn, command.node)
+    if existing is None:
         raise UsageError(f"no node {command.node} is in the cluster")
-    _put_node(txn, replace(known, address=command.address, http=command.http))
+    _put_node(txn, replace(existing, address=command.address, http=command.http))
     return ["ok"], (TopologyChanged(),)
 
 
 def _set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequence[Event]]:
-    known = node(txn, node_id)
-    if known is None:
+    existing = node(txn, node_id)
+    if existing is None:
         raise UsageError(f"no node {node_id} is in the cluster")
     if len(zone) > NAME_LENGTH_MAX:
         raise UsageError(f"a zone's name has at most {NAME_LENGTH_MAX} characters")
-    _put_node(txn, replace(known, zone=zone))
+    _put_node(txn, replace(existing, zone=zone))
     return ["ok"], (TopologyChanged(),)
 
 
@@ -640,10 +645,10 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
         and move.into not in members
         and may_enter(txn, move.group, move.into)
     )
-    changes = move.group not in resting(txn) and move.into not in moved_out(txn, move.group)
-    leaves = move.out in members if move.out else may_grow(txn, members)
-    enters = free if move.into else may_shrink(txn, members)
-    if not leaves or not enters or changes:
+    is_changing = move.group not in resting(txn) and move.into not in moved_out(txn, move.group)
+    may_leave = move.out in members if move.out else may_grow(txn, members)
+    may_join = free if move.into else may_shrink(txn, members)
+    if not may_leave or not may_join or is_changing:
         return ["refused", "stale", f"group {move.group} has changed, or is changing"], ()
     after = [each for each in (*members, move.into) if each not in (move.out, NOBODY)]
     _put_groups(txn, {move.group: after})
@@ -664,9 +669,9 @@ def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
     return len(members) > replicas(reader)
 
 
-def _close(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
-    told = placed(txn, command.group)
-    if told is None or told[0] != command.index or command.node in told[1]:
+def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
+    reported = placed(txn, command.group)
+    if reported is None or reported[0] != command.index or command.node in reported[1]:
         return ["refused", "stale", f"group {command.group} has told of other members since"], ()
     out = [each for each in moved_out(txn, command.group) if each != command.node]
     _put_moved_out(txn, command.group, out)
@@ -708,12 +713,12 @@ def _fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequen
     return ["ok"], (TopologyChanged(),) if after != before else ()
 
 
-def _place(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
+def _record_placement(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
     """Store a group's reported members, unless a newer report is stored."""
     if command.group not in groups(txn):
         raise UsageError(f"no execution group {command.group} is in the cluster")
-    told = placed(txn, command.group)
-    if told is not None and command.index <= told[0]:
+    reported = placed(txn, command.group)
+    if reported is not None and command.index <= reported[0]:
         return ["refused", "stale", "the members of a later index are known"], ()
     record = pack_record([command.index, sorted(set(command.members))])
     txn.put(b"a/" + command.group.to_bytes(4, "big"), record)
@@ -763,20 +768,20 @@ def _deploy(
     node could continue a run of the new version.
     """
     definition = _definition(data)
-    begins = catalog.Standing()
+    standing = catalog.Standing()
     if supports(cluster_format(txn), "standing"):
         before = catalog.for_new_runs(txn, definition.name)
-        waits = (
+        is_draft = (
             definition.kind == "python"
             and before is not None
             and before.version < definition.version
             and len(staying(txn)) > 1
         )
-        begins = catalog.Standing(catalog.DRAFT if waits else catalog.ACTIVE, now)
-    added, refusal = catalog.add(txn, definition, begins)
+        standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
+    added, refusal = catalog.add(txn, definition, standing)
     if refusal:
         return ["refused", "definition_refused", refusal], ()
-    if begins.state == catalog.ACTIVE:
+    if standing.state == catalog.ACTIVE:
         catalog.enact(
             txn, definition.name, definition.version, now
         )  # It may have been deployed earlier as a draft, without code.
@@ -788,14 +793,14 @@ def _deploy_all(
 ) -> tuple[Result, Sequence[Event]]:
     if command.checked_against and len(command.definitions) != len(command.checked_against):
         raise UsageError("either all definitions were checked against what is deployed, or none")
-    by_whom = catalog.Standing(
+    standing = catalog.Standing(
         at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
     )
     added, refusal = catalog.add_all(
         txn,
         [*map(_definition, command.definitions)],
         command.checked_against,
-        by_whom,
+        standing,
         command.checks,
     )
     if refusal:
@@ -803,7 +808,7 @@ def _deploy_all(
     return ["ok", [[each.name, each.version] for each in added], index], [*map(Deployed, added)]
 
 
-def _stand(
+def _set_standing(
     txn: Transaction, now: Millis, command: commands.SetStanding
 ) -> tuple[Result, Sequence[Event]]:
     if command.state not in catalog.STATES:

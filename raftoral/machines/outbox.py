@@ -110,7 +110,7 @@ def drop(txn: Transaction, number: int) -> Message | None:
     return _decode(data)
 
 
-def check_room(reader: Reader) -> None:
+def check_capacity(reader: Reader) -> None:
     """Raise a temporary refusal if the outbox is full."""
     if count(reader) >= OUTBOX_MAX:
         raise Refused(
@@ -119,24 +119,24 @@ def check_room(reader: Reader) -> None:
         )
 
 
-def close(context: CommandContext, number: int, run_id: RunId, how: str) -> None:
+def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> None:
     """Cancel or terminate the run that message ``number`` starts, deferring that until it has started."""
     key = keyspace.message_key(number)
     data = context.txn.get(key)
     if data is None:
-        _post_close(context, run_id, how)
+        _post_close(context, run_id, policy)
         return
     begin = _decode(data)
     assert isinstance(begin, Begin), "a run is begun by another message"
-    context.txn.put(key, encode(replace(begin, then=how)))
+    context.txn.put(key, encode(replace(begin, then=policy)))
 
 
-def _post_close(context: CommandContext, run_id: RunId, how: str) -> None:
-    kind = commands.Terminate if how == TERMINATE else commands.Cancel
+def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
+    kind = commands.Terminate if policy == TERMINATE else commands.Cancel
     post(context, Say(run_id, kind(run_id, CLOSED).encode()))
 
 
-def done(context: CommandContext, command: commands.OutboxDone) -> list[Any]:
+def acknowledge(context: CommandContext, command: commands.OutboxDone) -> list[Any]:
     """Remove handled messages. The result is the number removed."""
     removed = 0
     for number in command.numbers:
@@ -145,7 +145,7 @@ def done(context: CommandContext, command: commands.OutboxDone) -> list[Any]:
             case None:
                 continue
             case Begin(run_id, parent, then=then) if then:
-                if not _asked_again(context.txn, parent, run_id):
+                if not _is_requested_again(context.txn, parent, run_id):
                     _post_close(context, run_id, then)
             case Say(about=about) if about:
                 run = runs.find(context.txn, RunId(about))
@@ -163,10 +163,10 @@ def find(reader: Reader, number: int) -> Message | None:
     return None if data is None else _decode(data)
 
 
-def _asked_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
+def _is_requested_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
     """Return whether a run's parent closed it, was retried, and has requested it again."""
-    asker, _, path, *_ = unpack_record(parent)
-    child = reader.get(keyspace.child_key(asker, path))
+    parent_id, _, path, *_ = unpack_record(parent)
+    child = reader.get(keyspace.child_key(parent_id, path))
     return child is not None and bool(unpack_record(child)[0] == run_id)
 
 
@@ -194,53 +194,53 @@ def count(reader: Reader) -> int:
 
 
 # ------------------------------------------------------------------ the receiver's side
-def take(context: CommandContext, group: int, number: int, low: int) -> bool:
+def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
     """Advance the watermark of ``group``; return False if message ``number`` is below it, and so a duplicate."""
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")
-    if number < keyspace.number_of(context.txn.get(keyspace.expected_key(group))):
+    if number < keyspace.number_of(context.txn.get(keyspace.watermark_key(group))):
         return False
-    pass_to(context, group, low)
+    _raise_watermark(context, group, low)
     return True
 
 
-def passed(context: CommandContext, command: commands.Passed) -> list[Any]:
+def advance_watermark(context: CommandContext, command: commands.Passed) -> list[Any]:
     """Advance another group's watermark."""
-    pass_to(context, command.group, command.low)
+    _raise_watermark(context, command.group, command.low)
     return ["ok"]
 
 
-def pass_to(context: CommandContext, group: int, low: int) -> None:
+def _raise_watermark(context: CommandContext, group: int, low: int) -> None:
     """Raise the watermark of ``group`` to ``low``, and release the runs that its earlier messages started."""
-    key = keyspace.expected_key(group)
+    key = keyspace.watermark_key(group)
     if low > keyspace.number_of(context.txn.get(key)):
         context.txn.put(key, keyspace.u64(low))
-    _let_go(context, group)
+    _release_runs_of(context, group)
 
 
-def let_go(context: CommandContext) -> None:
+def release_runs(context: CommandContext) -> None:
     """Release more runs whose start messages cannot arrive again. One call may not release all of them."""
-    for group in [keyspace.number_of(key[2:]) for key, _ in context.txn.scan(keyspace.EXPECTED)]:
-        _let_go(context, group)
+    for group in [keyspace.number_of(key[2:]) for key, _ in context.txn.scan(keyspace.WATERMARKS)]:
+        _release_runs_of(context, group)
 
 
-def _let_go(context: CommandContext, group: int) -> None:
-    expected = keyspace.number_of(context.txn.get(keyspace.expected_key(group)))
-    end = keyspace.began_key(group, expected, "")
-    began = islice(context.txn.scan(keyspace.began_prefix(group)), RELEASED_AT_ONCE)
-    for key in [key for key, _ in began if key < end]:
+def _release_runs_of(context: CommandContext, group: int) -> None:
+    watermark = keyspace.number_of(context.txn.get(keyspace.watermark_key(group)))
+    end = keyspace.started_by_key(group, watermark, "")
+    started = islice(context.txn.scan(keyspace.started_by_prefix(group)), RELEASED_AT_ONCE)
+    for key in [key for key, _ in started if key < end]:
         context.txn.delete(key)
         run = runs.find(context.txn, RunId(key[18:].decode()))
         if run is not None and run.origin == (group, keyspace.number_of(key[10:18])):
             runs.put(context.txn, run._replace(origin=()), run)
 
 
-def begun(context: CommandContext, run: Run) -> Run:
+def with_origin(context: CommandContext, run: Run) -> Run:
     """Return the run with its start message as ``origin``, which prevents a purge while duplicates may arrive."""
     if context.origin is None or run.origin >= context.origin:
         return run
     if run.origin:
         group, number = run.origin
-        context.txn.delete(keyspace.began_key(group, number, run.id))
-    context.txn.put(keyspace.began_key(*context.origin, run.id), b"")
+        context.txn.delete(keyspace.started_by_key(group, number, run.id))
+    context.txn.put(keyspace.started_by_key(*context.origin, run.id), b"")
     return run._replace(origin=context.origin)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 NOBODY_YET: Final = "no member of the group is up yet"
 
-LACKING_MAX: Final = 1_000
+MISSING_CODE_MAX: Final = 1_000
 """How many (node, version) pairs of missing code are kept. Nodes report any dropped pair again."""
 
 LOSSES_KEPT: Final = 16
@@ -38,15 +38,15 @@ def losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
 
     A restart of the owner counts as a loss, however quick it was, because its attempts in flight are gone.
     """
-    since = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
-    return (*run.losses, *map(Millis, since))[-LOSSES_KEPT:]
+    restarts = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
+    return (*run.losses, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
 def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
     """Return the `losses` whose owner stopped or left on purpose. They never count towards parking."""
     starts = _starts(reader, run.owner)
-    since = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
-    return (*run.planned, *map(Millis, since))[-LOSSES_KEPT:]
+    restarts = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
+    return (*run.planned, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
 def is_stopping(reader: Reader, node: NodeId) -> bool:
@@ -72,10 +72,10 @@ def publish(context: CommandContext, command: commands.Publish) -> Result:
     """Mark a member as up, and assign it the parked runs that have no owner."""
     if command.node == NOBODY:
         raise UsageError("node 0 is nobody")
-    known = runs.members(context.txn)
-    if known.get(command.node) == (command.incarnation, True):
+    members = runs.members(context.txn)
+    if members.get(command.node) == (command.incarnation, True):
         return ["ok", "known"]
-    former, stopping = known.get(command.node, ("",))[0], is_stopping(context.txn, command.node)
+    former, stopping = members.get(command.node, ("",))[0], is_stopping(context.txn, command.node)
     if former != command.incarnation:
         start = [context.index, context.now]
         if stopping or (command.stopped and command.stopped == former):
@@ -84,9 +84,11 @@ def publish(context: CommandContext, command: commands.Publish) -> Result:
         context.txn.put(keyspace.starts_key(command.node), pack_record(starts))
     if stopping:
         context.txn.delete(keyspace.stopping_key(command.node))
-    known[command.node] = (command.incarnation, True)
-    _store_members(context.txn, known)
-    _store_lacking(context.txn, [each for each in _lacking(context.txn) if each[0] != command.node])
+    members[command.node] = (command.incarnation, True)
+    _store_members(context.txn, members)
+    _store_missing_code(
+        context.txn, [each for each in _missing_code(context.txn) if each[0] != command.node]
+    )
     for run_id in list(runs.parked_ids(context.txn)):
         run = runs.find(context.txn, run_id)
         if run is not None and not run.owner:
@@ -98,20 +100,20 @@ def take_over(context: CommandContext, command: commands.TakeOver) -> Result:
     """Mark a member as down, and spread a batch of its runs over the members that are up."""
     if command.lost == NOBODY:
         raise UsageError("node 0 is nobody")
-    known = runs.members(context.txn)
-    if command.lost in known:
-        incarnation = known[command.lost][0]
+    members = runs.members(context.txn)
+    if command.lost in members:
+        incarnation = members[command.lost][0]
         if command.incarnation and command.incarnation != incarnation:
             return ["refused", "stale", "that member has restarted"]
-        known[command.lost] = (incarnation, False)
-        _store_members(context.txn, known)
+        members[command.lost] = (incarnation, False)
+        _store_members(context.txn, members)
         if command.planned:
             context.txn.put(keyspace.stopping_key(command.lost), b"")
     # The proposer's list may be stale, and a run assigned to a member that is down would be stuck there.
-    heirs = [node for node in command.members if known.get(node, ("", False))[1]]
+    successors = [node for node in command.members if members.get(node, ("", False))[1]]
     moved = list(islice(runs.owned_ids(context.txn, command.lost), command.limit))
     for run_id in moved:
-        _assign(context, run_id, home_of(run_id, heirs), lost=True)
+        _assign(context, run_id, home_of(run_id, successors), lost=True)
     return ["ok", len(moved)]
 
 
@@ -126,23 +128,23 @@ def hand_over(context: CommandContext, command: commands.HandOver) -> Result:
         _assign(context, run.id, command.to, lost=command.cut, on_purpose=command.planned)
         return ["ok", command.to]
     if command.lacks and run.owner:
-        lacking = _lacking(context.txn)
+        missing = _missing_code(context.txn)
         entry = [run.owner, run.name, run.version]
-        if entry not in lacking:
-            _store_lacking(context.txn, [*lacking, entry][-LACKING_MAX:])
+        if entry not in missing:
+            _store_missing_code(context.txn, [*missing, entry][-MISSING_CODE_MAX:])
     refused = tuple(dict.fromkeys((*run.refused, *filter(None, (run.owner,)))))
-    able = [node for node in runs.members_up(context.txn) if node not in refused]
-    home = home_of(run.id, able)
+    eligible = [node for node in runs.members_up(context.txn) if node not in refused]
+    new_owner = home_of(run.id, eligible)
     _assign(
         context,
         run.id,
-        home,
+        new_owner,
         reason=command.reason,
         refused=refused,
         lost=command.cut,
         on_purpose=command.planned,
     )
-    return ["ok", home]
+    return ["ok", new_owner]
 
 
 def migrate(context: CommandContext, command: commands.Migrate) -> Result:
@@ -166,31 +168,31 @@ def migrate(context: CommandContext, command: commands.Migrate) -> Result:
     return ["ok", command.version]
 
 
-def chosen(reader: Reader, command: commands.StartRun) -> NodeId:
+def choose_owner(reader: Reader, command: commands.StartRun) -> NodeId:
     """Return the owner for a new run: the node that the command names, if it is up and has the code.
 
     Otherwise choose among the members that are up, preferring those with the code. Return 0 if none is up.
     """
     up = runs.members_up(reader)
-    lacking = _lacking(reader)
-    able = [node for node in up if [node, command.name, command.version] not in lacking]
-    return command.owner if command.owner in able else home_of(command.run_id, able or up)
+    missing = _missing_code(reader)
+    eligible = [node for node in up if [node, command.name, command.version] not in missing]
+    return command.owner if command.owner in eligible else home_of(command.run_id, eligible or up)
 
 
-def _lacking(reader: Reader) -> list[list[Any]]:
+def _missing_code(reader: Reader) -> list[list[Any]]:
     """Return ``[node, workflow, version]`` for each version whose code a node has reported as missing."""
-    data = reader.get(keyspace.LACKING)
+    data = reader.get(keyspace.MISSING_CODE)
     return [] if data is None else unpack_record(data)
 
 
-def _store_lacking(txn: Transaction, lacking: list[list[Any]]) -> None:
-    if lacking:
-        txn.put(keyspace.LACKING, pack_record(lacking))
+def _store_missing_code(txn: Transaction, missing: list[list[Any]]) -> None:
+    if missing:
+        txn.put(keyspace.MISSING_CODE, pack_record(missing))
     else:
-        txn.delete(keyspace.LACKING)
+        txn.delete(keyspace.MISSING_CODE)
 
 
-def housed(context: CommandContext, run: Run) -> Run:
+def with_new_owner(context: CommandContext, run: Run) -> Run:
     """Return a retried or forked run with an owner, a new epoch and the matching status."""
     owner = home_of(run.id, runs.members_up(context.txn))
     return run._replace(
@@ -218,10 +220,10 @@ def _assign(
     """
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index names a run that is not there"
-    known, planned = losses(context.txn, run), planned_losses(context.txn, run)
+    loss_times, planned = losses(context.txn, run), planned_losses(context.txn, run)
     if lost:
-        now = Millis(max(context.now, known[-1] + 1)) if known else context.now
-        known = (*known, now)[-LOSSES_KEPT:]
+        now = Millis(max(context.now, loss_times[-1] + 1)) if loss_times else context.now
+        loss_times = (*loss_times, now)[-LOSSES_KEPT:]
         if on_purpose or is_stopping(context.txn, run.owner):
             planned = (*planned, now)
     new = run._replace(
@@ -230,13 +232,13 @@ def _assign(
         refused=refused,
         status=status_of(owner, run.paused, run.fault),
         reason=(run.fault or run.paused or "") if owner else reason or run.fault or NOBODY_YET,
-        losses=known,
-        planned=tuple(at for at in planned if at in known),
+        losses=loss_times,
+        planned=tuple(at for at in planned if at in loss_times),
     )
     runs.put(context.txn, new, run)
     context.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))
 
 
-def _store_members(txn: Transaction, known: dict[NodeId, tuple[str, bool]]) -> None:
-    record = [[node, incarnation, up] for node, (incarnation, up) in sorted(known.items())]
+def _store_members(txn: Transaction, members: dict[NodeId, tuple[str, bool]]) -> None:
+    record = [[node, incarnation, up] for node, (incarnation, up) in sorted(members.items())]
     txn.put(runs.MEMBERS, pack_record(record))

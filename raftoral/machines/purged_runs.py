@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 class Removed(NamedTuple):
     """The tombstone of a purged run.
 
-    ``work`` is `work_of` its workflow and input, and ``request`` is the digest of the request that started it.
-    The id is released when the group's age reaches ``free_at``.
+    ``work`` is the `work_digest` of its workflow and input, and ``request`` is the digest of the request that
+    started it. The id is released when the group's age reaches ``free_at``.
     """
 
     work: bytes
@@ -39,60 +39,60 @@ def digest(text: str) -> bytes:
     return blake2b(text.encode(), digest_size=8).digest() if text else b""
 
 
-def work_of(name: str, input_hash: bytes) -> bytes:
+def work_digest(name: str, input_hash: bytes) -> bytes:
     """Return an eight-byte digest of a run's workflow and input."""
     return blake2b(pack_record([name, input_hash]), digest_size=8).digest()
 
 
-def _mark(run_id: RunId) -> bytes:
+def _id_digest(run_id: RunId) -> bytes:
     return blake2b(run_id.encode(), digest_size=16).digest()
 
 
-def remember(txn: Transaction, run: Run) -> None:
+def add_tombstone(txn: Transaction, run: Run) -> None:
     """Store a tombstone for a run that is being purged, if its id stays reserved for longer than its history."""
     if "/" in run.id or run.id_retention <= run.retention:
         return
-    work, request = work_of(run.name, run.input_hash), digest(run.request)
+    work, request = work_digest(run.name, run.input_hash), digest(run.request)
     free_at = Millis(run.ended_age + run.id_retention)
-    known = Removed(work, request, run.status, run.generation, free_at)
-    txn.put(keyspace.REMOVED_IDS + _mark(run.id), pack_record(known))
-    txn.put(keyspace.FREE_IDS + keyspace.u64(free_at) + _mark(run.id), b"")
+    tombstone = Removed(work, request, run.status, run.generation, free_at)
+    txn.put(keyspace.REMOVED_IDS + _id_digest(run.id), pack_record(tombstone))
+    txn.put(keyspace.FREE_IDS + keyspace.u64(free_at) + _id_digest(run.id), b"")
 
 
 def find(reader: Reader, run_id: RunId) -> Removed | None:
     """Return the tombstone of a purged run, or None."""
-    data = reader.get(keyspace.REMOVED_IDS + _mark(run_id))
+    data = reader.get(keyspace.REMOVED_IDS + _id_digest(run_id))
     return None if data is None else Removed(*unpack_record(data))
 
 
-def free(txn: Transaction, run_id: RunId, known: Removed) -> None:
+def release(txn: Transaction, run_id: RunId, tombstone: Removed) -> None:
     """Delete a tombstone, which releases its id."""
-    _free(txn, keyspace.u64(known.free_at) + _mark(run_id))
+    _delete(txn, keyspace.u64(tombstone.free_at) + _id_digest(run_id))
 
 
-def free_old(txn: Transaction, age: Millis, limit: int) -> int:
+def release_expired(txn: Transaction, age: Millis, limit: int) -> int:
     """Delete at most ``limit`` expired tombstones; return the number deleted."""
     keys = (key[len(keyspace.FREE_IDS) :] for key, _ in txn.scan(keyspace.FREE_IDS))
-    old = list(takewhile(lambda key: keyspace.number_of(key[:8]) <= age, islice(keys, limit)))
-    for key in old:
-        _free(txn, key)
-    return len(old)
+    expired = list(takewhile(lambda key: keyspace.number_of(key[:8]) <= age, islice(keys, limit)))
+    for key in expired:
+        _delete(txn, key)
+    return len(expired)
 
 
-def _free(txn: Transaction, key: bytes) -> None:
+def _delete(txn: Transaction, key: bytes) -> None:
     txn.delete(keyspace.FREE_IDS + key)
     txn.delete(keyspace.REMOVED_IDS + key[8:])
 
 
 def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:
     """Return the error code and message for a run that has no record."""
-    known = find(reader, run_id)
-    if known is None:
+    tombstone = find(reader, run_id)
+    if tombstone is None:
         return "unknown_run", f"no run is called {run_id!r} (or it was forgotten after its time)"
-    return absence_of(run_id, known)
+    return absence_of(run_id, tombstone)
 
 
-def absence_of(run_id: RunId, known: Removed) -> tuple[str, str]:
+def absence_of(run_id: RunId, tombstone: Removed) -> tuple[str, str]:
     """Return the error code and message for a purged run."""
-    about = f"run {run_id} has ended ({known.status})"
+    about = f"run {run_id} has ended ({tombstone.status})"
     return "result_expired", f"{about}; its history and result were removed after their time"

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 REASON: Final = "it waits in queue "
 
 
-def ask(context: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
+def request_permit(context: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
     """Post a permit request to a queue; return the run with its ``queue`` field set."""
-    outbox.check_room(context.txn)
-    again = f" {run.length}" if run.needs_permit else ""  # One entry may request several times.
-    name = f"R{blake2b(f'{run.id} {context.index}{again}'.encode(), digest_size=16).hexdigest()}"
+    outbox.check_capacity(context.txn)
+    suffix = f" {run.length}" if run.needs_permit else ""  # One entry may request several times.
+    name = f"R{blake2b(f'{run.id} {context.index}{suffix}'.encode(), digest_size=16).hexdigest()}"
     command = AskPermits(
         NOBODY, name, 1, [], [1], [queue], [key], [priority], [context.now], run_id=run.id
     )
@@ -71,14 +71,14 @@ def as_grant(message: bytes) -> bytes:
     return message
 
 
-def ask_again(context: CommandContext, run_id: RunId) -> None:
+def request_again(context: CommandContext, run_id: RunId) -> None:
     """Request a live run's permit again. A run that has already started keeps running."""
     run = runs.find(context.txn, run_id)
     if run is not None and run.queue and not is_withdrawn(run):
-        runs.put(context.txn, ask(context, run, *run.queue[1:]), run)
+        runs.put(context.txn, request_permit(context, run, *run.queue[1:]), run)
 
 
-def leave(context: CommandContext, run: Run, session: str = "") -> None:
+def release(context: CommandContext, run: Run, session: str = "") -> None:
     """Release a queued run's position or permit, or that of its earlier ``session``."""
     if run.queue:
         name, queue = session or run.queue[0], run.queue[1]

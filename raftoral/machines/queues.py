@@ -83,7 +83,7 @@ class _Ticket(NamedTuple):
 
 
 # ------------------------------------------------------------------ commands
-def put(context: CommandContext, command: commands.PutQueue) -> Result:
+def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
     """Set a queue's limits. Limits declared by code apply only if they differ from the previous declaration."""
     name = check_key(command.queue)
     check_slot(context.txn, name)
@@ -96,17 +96,17 @@ def put(context: CommandContext, command: commands.PutQueue) -> Result:
             if queue.declared == limits:
                 return ["ok", "known"]
             queue = queue._replace(declared=limits)
-        queue = _keep_begins(context, queue._replace(limits=limits))
+        queue = _rebuild_grant_times(context, queue._replace(limits=limits))
         _store(context, queue)
-        for lane in [key[-_LANE_BYTES:] for key, _ in context.txn.scan(_of(b"l", name))]:
-            _look_at(context, queue, lane, 0)
+        for lane in [key[-_LANE_BYTES:] for key, _ in context.txn.scan(_prefix(b"l", name))]:
+            _update_lane(context, queue, lane, 0)
         _grant(context, [name])
         return ["ok", "set"]
 
-    return once(context, _of(b"g", name), command.request, change)
+    return once(context, _prefix(b"g", name), command.request, change)
 
 
-def ask(context: CommandContext, command: commands.AskPermits) -> Result:
+def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:
     """Apply one turn of a session: release some permits and request others.
 
     The result lists the calls that hold a permit: among those requested in this turn, or among all of the
@@ -124,22 +124,24 @@ def ask(context: CommandContext, command: commands.AskPermits) -> Result:
     )
     if {len(command.asks)} != set(map(len, columns)):
         raise UsageError("each call that asks has a queue, a key, a priority and an age")
-    known = session(context.txn, name)
-    if known is None and command.turn != 1:
+    existing = session(context.txn, name)
+    if existing is None and command.turn != 1:
         return ["ok", "ended"]
-    if known is None or known.turn < command.turn:
+    if existing is None or existing.turn < command.turn:
         record = pack_record([command.node, command.turn, command.run_id])
         context.txn.put(_session_key(name), record)
-        changed = [_leave(context, name, number) for number in command.back]
-        for number, *place in zip(command.asks, *columns, strict=True):
-            changed.append(_enter(context, name, number, *place))
+        changed = [_remove_call(context, name, number) for number in command.back]
+        for number, *entry in zip(command.asks, *columns, strict=True):
+            changed.append(_enqueue(context, name, number, *entry))
         for each in command.ended:
-            changed += _end(context, each)
+            changed += _end_session(context, each)
         _grant(context, changed)
     context.events.append(QueuesUsed())
-    held = [each for each in command.asks if context.txn.get(_HELD + _call(name, each)) is not None]
+    held = [
+        each for each in command.asks if context.txn.get(_HELD + _call_key(name, each)) is not None
+    ]
     if not command.asks:
-        held = _numbers(context.txn, _HELD, name)
+        held = _call_numbers(context.txn, _HELD, name)
     others = [
         each.name
         for each in (sessions(context.txn) if command.turn == 1 and command.node else ())
@@ -148,21 +150,21 @@ def ask(context: CommandContext, command: commands.AskPermits) -> Result:
     return ["ok", held, others]
 
 
-def tend(context: CommandContext, command: commands.TendQueues) -> Result:
+def expire_and_grant(context: CommandContext, command: commands.TendQueues) -> Result:
     """End the given sessions unless they have had a newer turn, and grant what the rate limits now allow."""
     if len(command.sessions) != len(command.turns):
         raise UsageError("each session has a turn")
     changed = [queue.name for queue in queues(context.txn) if queue.waiting]
     for name, turn in zip(command.sessions, command.turns, strict=True):
-        known = session(context.txn, name)
-        if known is not None and known.turn == turn:
-            changed += _end(context, name)
+        existing = session(context.txn, name)
+        if existing is not None and existing.turn == turn:
+            changed += _end_session(context, name)
     _grant(context, changed)
     return ["ok"]
 
 
 # ------------------------------------------------------------------ sessions and their calls
-def _enter(
+def _enqueue(
     context: CommandContext,
     session: str,
     number: int,
@@ -174,23 +176,23 @@ def _enter(
     """Enqueue a call; return the name of its queue."""
     check_key(queue)
     check_slot(context.txn, queue)
-    call = _call(session, number)
+    call = _call_key(session, number)
     if priority > 255 or any(context.txn.get(each + call) for each in (_WAITING, _HELD)):
         raise UsageError("a priority is a small number, and each call of a session has its own")
     lane = blake2b(key.encode(), digest_size=_LANE_BYTES).digest() if key else _NO_KEY
     order = bytes([priority]) + keyspace.u64(since) + call
     context.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
-    context.txn.put(_of(b"w", queue) + lane + order, b"")
-    known = find(context.txn, queue) or Queue(queue)
-    known = known._replace(waiting=known.waiting + 1)
-    _store(context, known)
-    _look_at(context, known, lane, 0)
+    context.txn.put(_prefix(b"w", queue) + lane + order, b"")
+    existing = find(context.txn, queue) or Queue(queue)
+    existing = existing._replace(waiting=existing.waiting + 1)
+    _store(context, existing)
+    _update_lane(context, existing, lane, 0)
     return queue
 
 
-def _leave(context: CommandContext, session: str, number: int) -> str:
+def _remove_call(context: CommandContext, session: str, number: int) -> str:
     """Remove a call, whether it waits or holds a permit; return its queue's name, or "" for an unknown call."""
-    call = _call(session, number)
+    call = _call_key(session, number)
     held = context.txn.get(_HELD + call)
     data = held or context.txn.get(_WAITING + call)
     if data is None:
@@ -203,24 +205,27 @@ def _leave(context: CommandContext, session: str, number: int) -> str:
         queue = queue._replace(held=queue.held - 1)
     else:
         context.txn.delete(_WAITING + call)
-        context.txn.delete(_of(b"w", queue.name) + ticket.lane + ticket.order)
+        context.txn.delete(_prefix(b"w", queue.name) + ticket.lane + ticket.order)
         queue = queue._replace(waiting=queue.waiting - 1)
     _store(context, queue)
-    _look_at(context, queue, ticket.lane, -1 if held else 0)
+    _update_lane(context, queue, ticket.lane, -1 if held else 0)
     return queue.name
 
 
-def _end(context: CommandContext, name: str) -> list[str]:
+def _end_session(context: CommandContext, name: str) -> list[str]:
     """End a session and remove its calls; return the names of their queues."""
     context.txn.delete(_session_key(name))
-    numbers = [*_numbers(context.txn, _HELD, name), *_numbers(context.txn, _WAITING, name)]
-    return [_leave(context, name, number) for number in numbers]
+    numbers = [
+        *_call_numbers(context.txn, _HELD, name),
+        *_call_numbers(context.txn, _WAITING, name),
+    ]
+    return [_remove_call(context, name, number) for number in numbers]
 
 
-def end_runs(context: CommandContext) -> None:
+def end_run_sessions(context: CommandContext) -> None:
     """End the sessions of all queued runs. The runs then request their permits again."""
     for key, _ in list(context.txn.scan(_RUNS)):
-        _end(context, key[len(_RUNS) :].decode())
+        _end_session(context, key[len(_RUNS) :].decode())
 
 
 # ------------------------------------------------------------------ granting
@@ -228,26 +233,26 @@ def _grant(context: CommandContext, names: Iterable[str]) -> None:
     """Grant permits to the calls that wait in these queues, as far as the limits allow."""
     for name in dict.fromkeys(filter(None, names)):
         while (queue := find(context.txn, name)) and (
-            head := _next(context.txn, queue, context.now)
+            head := _next_call(context.txn, queue, context.now)
         ):
             order, lane = head
             limits = queue.limits
             assert limits is not None, "a queue without limits grants nothing"
             if limits.rate < NO_LIMIT:
-                context.txn.put(_begin_key(queue, limits.rate), keyspace.u64(context.now))
-            context.txn.delete(_of(b"w", name) + lane + order)
+                context.txn.put(_grant_time_key(queue, limits.rate), keyspace.u64(context.now))
+            context.txn.delete(_prefix(b"w", name) + lane + order)
             queue = queue._replace(
                 held=queue.held + 1, waiting=queue.waiting - 1, begun=queue.begun + 1
             )
             _store(context, queue)
-            _look_at(context, queue, lane, 1)
+            _update_lane(context, queue, lane, 1)
             call = order[9:]
             context.txn.delete(_WAITING + call)
             context.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
-            _tell(context, call[:-9].decode(), keyspace.number_of(call[-8:]))
+            _notify_holder(context, call[:-9].decode(), keyspace.number_of(call[-8:]))
 
 
-def _tell(context: CommandContext, name: str, number: int) -> None:
+def _notify_holder(context: CommandContext, name: str, number: int) -> None:
     """Notify the holder of a new permit: a node by an event, or a run through the outbox."""
     holder = session(context.txn, name)
     if holder is not None and holder.run_id:
@@ -257,56 +262,56 @@ def _tell(context: CommandContext, name: str, number: int) -> None:
         context.events.append(Permitted(name, number))
 
 
-def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
+def _next_call(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
     """Return ``(order, lane)`` of the next call that may start now; None if there is none."""
     limits = queue.limits
     if limits is None or not queue.waiting or queue.held >= limits.concurrency:
         return None
     if limits.rate < NO_LIMIT:
         # The call that started `rate` calls ago must be at least one period old.
-        begun = reader.get(_begin_key(queue, limits.rate))
-        if begun is not None and keyspace.number_of(begun) + limits.per > now:
+        granted_at = reader.get(_grant_time_key(queue, limits.rate))
+        if granted_at is not None and keyspace.number_of(granted_at) + limits.per > now:
             return None
-    prefix = _of(b"r", queue.name)
+    prefix = _prefix(b"r", queue.name)
     for key, lane in reader.scan(prefix):
         return key[len(prefix) :], lane
     return None
 
 
-def _look_at(context: CommandContext, queue: Queue, lane: bytes, more: int) -> None:
+def _update_lane(context: CommandContext, queue: Queue, lane: bytes, delta: int) -> None:
     """Update a lane's entry in the ready index: its first waiting call, unless the lane is at its limit.
 
-    A lane holds all calls with the same key. ``more`` is the change in the number of permits that it holds.
+    A lane holds all calls with the same key. ``delta`` is the change in the number of permits that it holds.
     """
-    key = _of(b"l", queue.name) + lane
+    key = _prefix(b"l", queue.name) + lane
     data = context.txn.get(key)
     held, head = (0, b"") if data is None else unpack_record(data)
-    held += more
+    held += delta
     per_key = NO_LIMIT if queue.limits is None or lane == _NO_KEY else queue.limits.per_key
     first = b""
     if held < per_key:
-        prefix = _of(b"w", queue.name) + lane
+        prefix = _prefix(b"w", queue.name) + lane
         first = next((each[len(prefix) :] for each, _ in context.txn.scan(prefix)), b"")
     if first != head:
         if head:
-            context.txn.delete(_of(b"r", queue.name) + head)
+            context.txn.delete(_prefix(b"r", queue.name) + head)
         if first:
-            context.txn.put(_of(b"r", queue.name) + first, lane)
+            context.txn.put(_prefix(b"r", queue.name) + first, lane)
     if held or first:
         context.txn.put(key, pack_record([held, first]))
     else:
         context.txn.delete(key)
 
 
-def _keep_begins(context: CommandContext, queue: Queue) -> Queue:
+def _rebuild_grant_times(context: CommandContext, queue: Queue) -> Queue:
     """Rebuild the ring buffer of recent grant times for the queue's new rate; return the updated queue."""
-    prefix = _of(b"b", queue.name)
-    begins = sorted(data for _, data in context.txn.scan(prefix))
+    prefix = _prefix(b"b", queue.name)
+    grant_times = sorted(data for _, data in context.txn.scan(prefix))
     keyspace.clear(context.txn, prefix)
     rate = 0 if queue.limits is None or queue.limits.rate == NO_LIMIT else queue.limits.rate
-    kept = begins[-rate:] if rate else []
-    for number, begun in enumerate(kept):
-        context.txn.put(prefix + keyspace.u64(number), begun)
+    kept = grant_times[-rate:] if rate else []
+    for number, granted_at in enumerate(kept):
+        context.txn.put(prefix + keyspace.u64(number), granted_at)
     return queue._replace(begun=len(kept))
 
 
@@ -314,13 +319,13 @@ def _keep_begins(context: CommandContext, queue: Queue) -> Queue:
 def find(reader: Reader, name: str) -> Queue | None:
     """Return a queue; None if it is neither declared nor in use."""
     data = reader.get(_QUEUES + name.encode())
-    return None if data is None else _queue(name, data)
+    return None if data is None else _decode_queue(name, data)
 
 
 def queues(reader: Reader) -> Iterator[Queue]:
     """Yield the group's queues, ordered by name."""
     for key, data in reader.scan(_QUEUES):
-        yield _queue(key[len(_QUEUES) :].decode(), data)
+        yield _decode_queue(key[len(_QUEUES) :].decode(), data)
 
 
 def session(reader: Reader, name: str) -> Session | None:
@@ -337,7 +342,7 @@ def sessions(reader: Reader) -> Iterator[Session]:
 
 def may_grant(reader: Reader, now: Millis) -> bool:
     """Return whether any queue can grant a permit at ``now``."""
-    return any(_next(reader, queue, now) for queue in queues(reader))
+    return any(_next_call(reader, queue, now) for queue in queues(reader))
 
 
 # ------------------------------------------------------------------ storing
@@ -352,7 +357,7 @@ _NO_KEY: Final = bytes(_LANE_BYTES)
 """The lane of calls without a key. The per-key limit does not apply to it."""
 
 
-def _of(what: bytes, queue: str) -> bytes:
+def _prefix(what: bytes, queue: str) -> bytes:
     return b"q/" + what + b"/" + queue.encode() + b"/"
 
 
@@ -360,20 +365,22 @@ def _session_key(name: str) -> bytes:
     return (_RUNS if name.startswith("R") else _SESSIONS) + name.encode()
 
 
-def _begin_key(queue: Queue, rate: int) -> bytes:
+def _grant_time_key(queue: Queue, rate: int) -> bytes:
     """Return the ring-buffer key for the next grant's time. It holds the time of the grant ``rate`` calls earlier."""
-    return _of(b"b", queue.name) + keyspace.u64(queue.begun % rate)
+    return _prefix(b"b", queue.name) + keyspace.u64(queue.begun % rate)
 
 
-def _call(session: str, number: int) -> bytes:
+def _call_key(session: str, number: int) -> bytes:
     return session.encode() + b"/" + keyspace.u64(number)
 
 
-def _numbers(reader: Reader, prefix: bytes, session: str) -> list[int]:
-    return [keyspace.number_of(key[-8:]) for key, _ in reader.scan(prefix + _call(session, 0)[:-8])]
+def _call_numbers(reader: Reader, prefix: bytes, session: str) -> list[int]:
+    return [
+        keyspace.number_of(key[-8:]) for key, _ in reader.scan(prefix + _call_key(session, 0)[:-8])
+    ]
 
 
-def _queue(name: str, data: bytes) -> Queue:
+def _decode_queue(name: str, data: bytes) -> Queue:
     limits, declared, *counts = unpack_record(data)
     return Queue(name, limits and Limits(*limits), declared and Limits(*declared), *counts)
 

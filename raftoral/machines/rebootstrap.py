@@ -36,8 +36,14 @@ GAP: Final = 2**20
 """How far counters skip ahead, to pass any number that the old cluster may have used after this state."""
 
 _NODES: Final = b"n/"
-_GONE: Final = b"x/"
-_KEPT: Final = (*catalog.PREFIXES, tokens.REVOKED, management.CODEC, *encryption_keys.KEPT, _GONE)
+_DEPARTED: Final = b"x/"
+_KEPT: Final = (
+    *catalog.PREFIXES,
+    tokens.REVOKED,
+    management.CODEC,
+    *encryption_keys.KEPT,
+    _DEPARTED,
+)
 """Tokens are not kept: some may have been revoked after the state was saved."""
 
 
@@ -54,7 +60,7 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
     form = FormCluster(cluster, formed[1], NEWEST, management.replicas(txn))
     for key, value in [pair for pair in txn.scan(b"") if not pair[0].startswith(_KEPT)]:
         if key.startswith(_NODES):
-            txn.put(_GONE + key[len(_NODES) :], value)
+            txn.put(_DEPARTED + key[len(_NODES) :], value)
         txn.delete(key)
     machine.apply(index, now, form.encode(), txn)
     (kind, node), _ = machine.apply(index, now, AddNode(cluster, name, "", "").encode(), txn)
@@ -71,9 +77,9 @@ def ask_again(context: CommandContext) -> None:
     """
     txn = context.txn
     txn.put(keyspace.LAST_MESSAGE, keyspace.u64(outbox.last(txn) + GAP))
-    queues.end_runs(context)
+    queues.end_run_sessions(context)
     for run_id in list(runs.live_ids(txn)):
-        children.ask_again(context, run_id)
-        queued_runs.ask_again(context, run_id)
+        children.request_again(context, run_id)
+        queued_runs.request_again(context, run_id)
     for schedule in list(schedules.by_id(txn)):
-        schedules.ask_again(context, schedule)
+        schedules.request_again(context, schedule)

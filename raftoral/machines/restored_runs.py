@@ -44,8 +44,8 @@ def mark_starts(txn: Transaction, until: Millis) -> Iterator[None]:
 
     Yields like `mark_runs`.
     """
-    earlier = txn.get(_PERIOD)
-    since = runs.clock(txn) if earlier is None else unpack_record(earlier)[0]
+    stored = txn.get(_PERIOD)
+    since = runs.clock(txn) if stored is None else unpack_record(stored)[0]
     txn.put(_PERIOD, pack_record([since, until]))
     yield
     start = 0

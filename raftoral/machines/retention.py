@@ -30,15 +30,15 @@ Leaders propose one every ten seconds. Setting the clock forward by a week thus 
 def age(context: CommandContext) -> Millis:
     """Return the group's current age in milliseconds."""
     stored = context.txn.get(keyspace.AGE) or bytes(16)
-    then, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
-    return Millis(then + min(context.now - at, AGEING_MAX))
+    last_age, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
+    return Millis(last_age + min(context.now - at, AGEING_MAX))
 
 
 def waits(reader: Reader) -> bool:
     """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
-    kept = (keyspace.REMOVABLE, keyspace.FREE_IDS, keyspace.BEGAN, keyspace.MIGRATED)
-    return reader.get(keyspace.LEFT_OVER) is not None or any(
-        any(True for _ in reader.scan(prefix)) for prefix in kept
+    prefixes = (keyspace.REMOVABLE, keyspace.FREE_IDS, keyspace.STARTED_BY, keyspace.MIGRATED)
+    return reader.get(keyspace.PARTIAL_DELETE) is not None or any(
+        any(True for _ in reader.scan(prefix)) for prefix in prefixes
     )
 
 
@@ -56,11 +56,11 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
         run = runs.find(txn, RunId(key[len(keyspace.MIGRATED) :].decode()))
         if run is None:
             continue
-        kept = command.retention
+        retention = command.retention
         if runs.oldest_generation(txn, run) < run.generation:
-            kept = max(kept, run.retention)  # A run outlives its earlier generations.
+            retention = max(retention, run.retention)  # A run outlives its earlier generations.
         runs.remove(txn, run)
-        runs.put(txn, run._replace(retention=kept, id_retention=command.id_retention), None)
+        runs.put(txn, run._replace(retention=retention, id_retention=command.id_retention), None)
     return ["ok", len(keys)]
 
 
@@ -70,21 +70,23 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
     yet, and a run whose start message may arrive again.
     """
-    outbox.let_go(context)
+    outbox.release_runs(context)
     now = age(context)
     context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.now))
-    left = command.limit
-    begun = context.txn.get(keyspace.LEFT_OVER)
-    if begun is not None:
-        left -= _clear(context.txn, begun, left)
-    due = takewhile(lambda each: each[0] <= now, islice(runs.removable(context.txn), max(left, 0)))
+    budget = command.limit
+    unfinished = context.txn.get(keyspace.PARTIAL_DELETE)
+    if unfinished is not None:
+        budget -= _delete_prefix(context.txn, unfinished, budget)
+    due = takewhile(
+        lambda each: each[0] <= now, islice(runs.removable(context.txn), max(budget, 0))
+    )
     for at, generation, run_id in list(due):
-        if left <= 0:
+        if budget <= 0:
             break
         context.txn.delete(keyspace.removable_key(at, generation, run_id))
-        left -= _remove(context, run_id, generation, left)
-    left -= purged_runs.free_old(context.txn, now, max(left, 0))
-    return ["ok", command.limit - left]
+        budget -= _remove(context, run_id, generation, budget)
+    budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
+    return ["ok", command.limit - budget]
 
 
 def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
@@ -92,27 +94,29 @@ def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int)
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index names a run that is not there"
     if run.generation != generation:
-        return 1 + _clear(context.txn, keyspace.history_prefix(run_id, generation), limit - 1)
+        return 1 + _delete_prefix(
+            context.txn, keyspace.history_prefix(run_id, generation), limit - 1
+        )
     search.clear(context.txn, run)
     runs.remove(context.txn, run)
-    purged_runs.remember(context.txn, run)
+    purged_runs.add_tombstone(context.txn, run)
     context.events.append(Forgotten(run_id))
-    return 1 + _clear(context.txn, keyspace.run_prefix(run_id), limit - 1)
+    return 1 + _delete_prefix(context.txn, keyspace.run_prefix(run_id), limit - 1)
 
 
-def _clear(txn: Transaction, prefix: bytes, limit: int) -> int:
+def _delete_prefix(txn: Transaction, prefix: bytes, limit: int) -> int:
     """Delete at most ``limit`` keys under a prefix. If more may remain, the next `Forget` continues there."""
     keys = [key for key, _ in islice(txn.scan(prefix), limit)]
     for key in keys:
         txn.delete(key)
     if len(keys) < limit:
-        txn.delete(keyspace.LEFT_OVER)
+        txn.delete(keyspace.PARTIAL_DELETE)
     else:
-        txn.put(keyspace.LEFT_OVER, prefix)
+        txn.put(keyspace.PARTIAL_DELETE, prefix)
     return len(keys)
 
 
 def check_cleared(reader: Reader, run_id: RunId) -> None:
     """Raise a temporary refusal while an earlier run with this id is still being deleted."""
-    if reader.get(keyspace.LEFT_OVER) == keyspace.run_prefix(run_id):
+    if reader.get(keyspace.PARTIAL_DELETE) == keyspace.run_prefix(run_id):
         raise Refused("unavailable", f"an old run {run_id} is being removed just now; try again")

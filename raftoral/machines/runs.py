@@ -182,21 +182,21 @@ class Run(NamedTuple):
 
 _STORED: Final = Run._fields[1:]
 _DEFAULTS: Final = tuple(Run._field_defaults.values())
-_NEEDED: Final = len(Run._fields) - len(_DEFAULTS)
+_REQUIRED: Final = len(Run._fields) - len(_DEFAULTS)
 _LENGTH, _SIZE, _CHAIN = map(Run._fields.index, ("length", "size", "chain"))
 _USUAL: Final = _CHAIN + 2
 """The record of most live runs ends at ``chain``, or at the ``request`` after it."""
-_USUAL_REST: Final = _DEFAULTS[_USUAL - _NEEDED :]
+_USUAL_REST: Final = _DEFAULTS[_USUAL - _REQUIRED :]
 
 
 def _decode(run_id: RunId, data: bytes) -> Run:
     values = unpack_tuple(data)
-    if not _NEEDED - 1 <= len(values) <= len(_STORED):
+    if not _REQUIRED - 1 <= len(values) <= len(_STORED):
         raise CorruptionError(
             f"the record of run {run_id} has {len(values)} fields; this release knows "
             f"{len(_STORED)}"
         )
-    return tuple.__new__(Run, (run_id, *values, *_DEFAULTS[len(values) + 1 - _NEEDED :]))
+    return tuple.__new__(Run, (run_id, *values, *_DEFAULTS[len(values) + 1 - _REQUIRED :]))
 
 
 # ------------------------------------------------------------------ writing
@@ -227,19 +227,19 @@ def keep_generation(txn: Transaction, run: Run, ended_age: Millis) -> None:
     txn.put(_removable_key(run, ended_age), b"")
 
 
-_counted: Final = attrgetter("status", "name", "version", "started_at", "reason")
+_counted_fields: Final = attrgetter("status", "name", "version", "started_at", "reason")
 
 
 def put(txn: Transaction, new: Run, old: Run | None) -> None:
     """Store ``new`` in place of ``old``, and update the indexes and counters."""
     txn.put(keyspace.record_key(new.id), new.encode())
-    if old is None or _counted(old) != _counted(new):
+    if old is None or _counted_fields(old) != _counted_fields(new):
         if old is not None:
             counters.add(txn, old, -1)
         counters.add(txn, new, 1)
     if old is not None:
         if old.owner != new.owner or old.generation != new.generation:
-            audit.note_owner(txn, new, old)
+            audit.record_owner(txn, new, old)
         if old.status == new.status and old.owner == new.owner and old.held == new.held:
             return
         if old.status != new.status:
@@ -276,18 +276,18 @@ _recent: Final[dict[bytes, tuple[bytes, Run]]] = {}
 """Recently decoded or extended records with their bytes, by key. `find` compares the bytes, so it is never stale."""
 
 
-def _remember(key: bytes, data: bytes, run: Run) -> None:
+def _cache(key: bytes, data: bytes, run: Run) -> None:
     if len(_recent) >= _RECENT_MAX:
         _recent.clear()
     _recent[key] = data, run
 
 
-def extend(txn: Transaction, found: Run, events: Sequence[bytes], at: Millis) -> Run:
+def extend(txn: Transaction, stored: Run, events: Sequence[bytes], at: Millis) -> Run:
     """A faster `append` plus `put`, for an unmodified run from `find`. It updates no index."""
-    run = append(txn, found, events, at)
+    run = append(txn, stored, events, at)
     key, data = keyspace.record_key(run.id), run.encode()
     txn.put(key, data)
-    _remember(key, data, run)
+    _cache(key, data, run)
     return run
 
 
@@ -311,7 +311,7 @@ def find(reader: Reader, run_id: RunId) -> Run | None:
     if recent is not None and recent[0] == data and recent[1][0] == run_id:
         return recent[1]
     run = _decode(run_id, data)
-    _remember(key, data, run)
+    _cache(key, data, run)
     return run
 
 
@@ -319,14 +319,14 @@ def history(
     reader: Reader, run_id: RunId, start: int = 0, *, generation: int | None = None
 ) -> list[bytes]:
     """Return a run's encoded events from position ``start`` on, by default those of its newest generation."""
-    return [data[STAMP_BYTES:] for data in _stored(reader, run_id, start, generation)]
+    return [data[STAMP_BYTES:] for data in _stored_events(reader, run_id, start, generation)]
 
 
 def live_history(reader: Reader, run_id: RunId) -> list[bytes]:
     """Return a live run's events. A new run's only event is read by key, which is cheaper than a scan."""
-    now = find(reader, run_id)
-    if now is not None and now.live and now.length == 1:
-        return [event(reader, now, 0)]
+    run = find(reader, run_id)
+    if run is not None and run.live and run.length == 1:
+        return [event(reader, run, 0)]
     return history(reader, run_id)
 
 
@@ -342,25 +342,27 @@ def times(
     reader: Reader, run_id: RunId, start: int = 0, *, generation: int | None = None
 ) -> list[Millis]:
     """Return when each event of a run was settled, from position ``start`` on."""
-    stored = _stored(reader, run_id, start, generation)
+    stored = _stored_events(reader, run_id, start, generation)
     return [Millis(int.from_bytes(data[:STAMP_BYTES], "big")) for data in stored]
 
 
 def page(reader: Reader, run: Run, start: int, limit: int) -> tuple[list[bytes], list[int]]:
     """Return up to ``limit`` events of a run from position ``start`` on, and when each was settled."""
-    stored = [*islice(_stored(reader, run.id, start, run.generation), limit)]
+    stored = [*islice(_stored_events(reader, run.id, start, run.generation), limit)]
     stamps = [keyspace.number_of(data[:STAMP_BYTES]) for data in stored]
     return [data[STAMP_BYTES:] for data in stored], stamps
 
 
-def _stored(reader: Reader, run_id: RunId, start: int, generation: int | None) -> Iterator[bytes]:
+def _stored_events(
+    reader: Reader, run_id: RunId, start: int, generation: int | None
+) -> Iterator[bytes]:
     if generation is None:
         run = find(reader, run_id)
         if run is None:
             return
         generation = run.generation
     prefix = keyspace.history_prefix(run_id, generation)
-    if reader.get(keyspace.LEFT_OVER) == prefix:
+    if reader.get(keyspace.PARTIAL_DELETE) == prefix:
         return  # It is partly deleted.
     for _, data in reader.scan(prefix, prefix + keyspace.u64(start)):
         yield data
@@ -413,9 +415,9 @@ def oldest_update(reader: Reader, run_id: RunId, name: str) -> tuple[str, Value]
     return oldest_mail(reader, run_id, name, b"u")
 
 
-def last_ids(reader: Reader, beginning: str) -> Iterator[RunId]:
-    """Yield the run ids that start with ``beginning``, in descending order, skipping children."""
-    prefix, start = keyspace.run_prefix(beginning)[:-1], b""
+def last_ids(reader: Reader, id_prefix: str) -> Iterator[RunId]:
+    """Yield the run ids that start with ``id_prefix``, in descending order, skipping children."""
+    prefix, start = keyspace.run_prefix(id_prefix)[:-1], b""
     while found := next(reader.scan(prefix, start, reverse=True), None):
         run_id, is_child, _ = found[0].split(b"/")[1].partition(b"\x01")
         if not is_child:

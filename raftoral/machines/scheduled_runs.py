@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 
 # ------------------------------------------------------------------ in the schedule's group
-def add(context: CommandContext, schedule: str, run_id: RunId, begun: int = 0) -> None:
-    """Count a run as live until it reports its end. ``begun`` is the outbox message that starts it, if any."""
-    context.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
-    ask(context, schedule, run_id)
+def add(context: CommandContext, schedule: str, run_id: RunId, start_message: int = 0) -> None:
+    """Count a run as live until it reports its end. ``start_message`` is the outbox message that starts it, if any."""
+    context.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([start_message, False]))
+    request_report(context, schedule, run_id)
 
 
-def ask(context: CommandContext, schedule: str, run_id: RunId) -> None:
+def request_report(context: CommandContext, schedule: str, run_id: RunId) -> None:
     """Post a request that a run report its end to a schedule."""
     outbox.post(context, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
 
@@ -51,21 +51,21 @@ def first(reader: Reader, schedule: str) -> str:
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
 
 
-def close_all(context: CommandContext, schedule: str, how: str) -> None:
+def close_all(context: CommandContext, schedule: str, policy: str) -> None:
     """Cancel or terminate the tracked runs, each only once."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, data in [*context.txn.scan(prefix)]:
-        begun, is_closed = unpack_record(data)
+        start_message, is_closed = unpack_record(data)
         if not is_closed:
-            outbox.close(context, begun, RunId(key[len(prefix) :].decode()), how)
-            context.txn.put(key, pack_record([begun, True]))
+            outbox.close(context, start_message, RunId(key[len(prefix) :].decode()), policy)
+            context.txn.put(key, pack_record([start_message, True]))
 
 
-def ask_again(context: CommandContext, schedule: str) -> None:
+def request_again(context: CommandContext, schedule: str) -> None:
     """Repeat the request to every tracked run, since a restored group may have lost it."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, _ in [*context.txn.scan(prefix)]:
-        ask(context, schedule, RunId(key[len(prefix) :].decode()))
+        request_report(context, schedule, RunId(key[len(prefix) :].decode()))
 
 
 # ------------------------------------------------------------------ in the run's group
@@ -89,7 +89,7 @@ def report_end(context: CommandContext, command: commands.ReportEnd) -> Result:
     return ["ok", "asked"]
 
 
-def announce(context: CommandContext, run: Run) -> None:
+def notify_live(context: CommandContext, run: Run) -> None:
     """Notify the schedule of a run, if it has one, that the run is live again."""
     parent = parent_of(run.parent)
     if parent is not None and not parent.path:

@@ -18,7 +18,7 @@ from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
 from raftoral.machines import commands, keyspace, outbox, restored_runs, runs, scheduled_runs
 from raftoral.machines.children import Parent, parent_of
-from raftoral.machines.context import Refused, canonical, check_slot
+from raftoral.machines.context import Refused, check_slot, unpack_canonical
 from raftoral.machines.deduplication import once
 from raftoral.machines.events import ScheduleChanged
 from raftoral.machines.lifecycle import check_reason
@@ -123,8 +123,8 @@ class Schedule:
     @property
     def behind(self) -> list[Millis]:
         """Return the missed times whose runs have not started yet, oldest first."""
-        begun = bool(self.missed) and run_id_of(self.id, self.missed[0]) == self.current
-        return self.missed[begun:]
+        first_has_started = bool(self.missed) and run_id_of(self.id, self.missed[0]) == self.current
+        return self.missed[first_has_started:]
 
 
 _SPEC_TYPES: Final = [str, int, bytes, str, str, str, int, int, int]
@@ -143,91 +143,98 @@ def put(context: CommandContext, command: commands.PutSchedule) -> Result:
     _check_id(command.schedule)
     check_slot(context.txn, command.schedule)
     spec = _check_spec(command.spec)
-    known = find(context.txn, command.schedule)
-    if known is not None and (known.spec == command.spec or _sealed_alike(known.plan, spec)):
-        return ["ok", "known", known.revision]
-    if command.instead_of != (0 if known is None else known.revision):
+    existing = find(context.txn, command.schedule)
+    if existing is not None and (
+        existing.spec == command.spec or _differs_only_in_encryption(existing.plan, spec)
+    ):
+        return ["ok", "known", existing.revision]
+    if command.instead_of != (0 if existing is None else existing.revision):
         raise Refused(
             "schedule_conflict",
             f"schedule {command.schedule} "
-            + ("is not there" if known is None else f"exists, at revision {known.revision}")
+            + ("is not there" if existing is None else f"exists, at revision {existing.revision}")
             + f", so nothing was put in place of revision {command.instead_of}; look at it first",
         )
-    new = known or Schedule(command.schedule, b"", Index(0), NEVER)
-    if known is None and keyspace.add(context.txn, "schedules", 1) > SCHEDULES_MAX:
+    new = existing or Schedule(command.schedule, b"", Index(0), NEVER)
+    if existing is None and keyspace.add(context.txn, "schedules", 1) > SCHEDULES_MAX:
         raise LimitExceeded(f"the group has {SCHEDULES_MAX:,} schedules, its bound; drop some")
     new = replace(
-        new, spec=command.spec, revision=context.index, next_at=_bounded(spec, command.next_at)
+        new,
+        spec=command.spec,
+        revision=context.index,
+        next_at=_checked_next_time(spec, command.next_at),
     )
     _check_count(command.live)
     for run_id in command.live:
         _track(context, new, run_id)
-    _store(context, new, known)
+    _store(context, new, existing)
     return ["ok", "stored", new.revision]
 
 
 def pause(context: CommandContext, command: commands.PauseSchedule) -> Result:
     """Stop a schedule from firing, and skip the runs that are waiting to start."""
-    known = _found(context.txn, command.schedule)
+    existing = _get_schedule(context.txn, command.schedule)
 
     def change() -> Result:
-        if known.paused is None:
+        if existing.paused is None:
             reason = check_reason(command.reason)
-            new = _left_out(known, len(known.behind) + bool(known.waiting))
-            _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), known)
+            new = _count_skipped(existing, len(existing.behind) + bool(existing.waiting))
+            _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), existing)
         return ["ok", "paused"]
 
-    return once(context, keyspace.schedule_requests_key(known.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(existing.id), command.request, change)
 
 
 def resume(context: CommandContext, command: commands.ResumeSchedule) -> Result:
     """Resume a paused schedule."""
-    known = _found(context.txn, command.schedule)
+    existing = _get_schedule(context.txn, command.schedule)
 
     def change() -> Result:
-        if known.paused is not None:
-            next_at = _bounded(known.plan, command.next_at)
-            _store(context, replace(known, paused=None, next_at=next_at), known)
+        if existing.paused is not None:
+            next_at = _checked_next_time(existing.plan, command.next_at)
+            _store(context, replace(existing, paused=None, next_at=next_at), existing)
         return ["ok", "resumed"]
 
-    return once(context, keyspace.schedule_requests_key(known.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(existing.id), command.request, change)
 
 
 def drop(context: CommandContext, command: commands.DropSchedule) -> Result:
     """Delete a schedule. Its runs continue."""
-    known = find(context.txn, command.schedule)
-    if known is None:
+    existing = find(context.txn, command.schedule)
+    if existing is None:
         return ["ok", "absent"]
-    if command.revision not in (0, known.revision):
-        raise _changed(known)
-    context.txn.delete(keyspace.schedule_key(known.id))
-    context.txn.delete(keyspace.schedule_requests_key(known.id))
-    keyspace.clear(context.txn, keyspace.scheduled_key(known.id, ""))
-    if known.due is not None:
-        context.txn.delete(keyspace.due_key(known.due, known.id))
+    if command.revision not in (0, existing.revision):
+        raise _revision_conflict(existing)
+    context.txn.delete(keyspace.schedule_key(existing.id))
+    context.txn.delete(keyspace.schedule_requests_key(existing.id))
+    keyspace.clear(context.txn, keyspace.scheduled_key(existing.id, ""))
+    if existing.due is not None:
+        context.txn.delete(keyspace.due_key(existing.due, existing.id))
     keyspace.add(context.txn, "schedules", -1)
-    context.events.append(ScheduleChanged(known.id))
+    context.events.append(ScheduleChanged(existing.id))
     return ["ok", "dropped"]
 
 
 def backfill(context: CommandContext, command: commands.Backfill) -> Result:
     """Start a run for each of the given times, ignoring the overlap rule."""
-    known = _found(context.txn, command.schedule)
-    if command.revision != known.revision:
-        raise _changed(known)
+    existing = _get_schedule(context.txn, command.schedule)
+    if command.revision != existing.revision:
+        raise _revision_conflict(existing)
     _check_count(command.times)
     if not all(0 < at <= DUE_MAX for at in command.times):
         raise UsageError("a run of a schedule belongs to a time before the year 10000")
-    outbox.check_room(context.txn)
-    new = replace(known, revision=context.index)
+    outbox.check_capacity(context.txn)
+    new = replace(existing, revision=context.index)
     for at in command.times:
         if command.tracked:
-            run_id, begun = _post_start(context, new, Millis(at), awaited=True, buffered=False)
-            _track(context, new, run_id, begun)
+            run_id, start_message = _post_start(
+                context, new, Millis(at), awaited=True, buffered=False
+            )
+            _track(context, new, run_id, start_message)
             new = replace(new, fired=new.fired + 1)
         else:
-            new = _begin(context, new, Millis(at), awaited=False)
-    _store(context, new, known)
+            new = _start_run(context, new, Millis(at), awaited=False)
+    _store(context, new, existing)
     return ["ok", len(command.times)]
 
 
@@ -238,76 +245,78 @@ def _check_count(started: Sized) -> None:
         )
 
 
-def _track(context: CommandContext, schedule: Schedule, run_id: str, begun: int = 0) -> None:
+def _track(
+    context: CommandContext, schedule: Schedule, run_id: str, start_message: int = 0
+) -> None:
     """Make the overlap rule count a run until it ends."""
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
         raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
     if run_id != schedule.current:
-        scheduled_runs.add(context, schedule.id, RunId(run_id), begun)
-    elif not begun:
-        scheduled_runs.ask(
+        scheduled_runs.add(context, schedule.id, RunId(run_id), start_message)
+    elif not start_message:
+        scheduled_runs.request_report(
             context, schedule.id, RunId(run_id)
         )  # Another run may have reused its id.
 
 
 # ------------------------------------------------------------------ commands from the leader and from runs
-def fired(context: CommandContext, command: commands.Fired) -> Result:
+def fire(context: CommandContext, command: commands.Fired) -> Result:
     """Fire a due schedule: start, buffer or skip its run, and store its next time."""
-    known = _found(context.txn, command.schedule)
-    if (command.revision, command.at) != (known.revision, known.due):
-        raise Refused("stale", f"schedule {known.id} is due at another time")
+    existing = _get_schedule(context.txn, command.schedule)
+    if (command.revision, command.at) != (existing.revision, existing.due):
+        raise Refused("stale", f"schedule {existing.id} is due at another time")
     if command.at > context.now:
-        raise Refused("early", f"schedule {known.id} is not due yet")
+        raise Refused("early", f"schedule {existing.id} is not due yet")
     if command.next_at and command.next_at <= command.at:
         raise UsageError("the next time of a schedule comes after this one")
-    spec = known.plan
-    new = replace(known, next_at=_bounded(spec, command.next_at), last_at=command.at)
+    spec = existing.plan
+    new = replace(existing, next_at=_checked_next_time(spec, command.next_at), last_at=command.at)
     if command.missed > MISSED_MAX:
         raise UsageError(f"at most {MISSED_MAX:,} times are passed over at once")
     if command.missed:
-        new = _left_out(new, command.missed)
-    elif _too_late(context, spec, command.at):
-        new = _left_out(new)
+        new = _count_skipped(new, command.missed)
+    elif _is_too_late(context, spec, command.at):
+        new = _count_skipped(new)
     else:
-        outbox.check_room(context.txn)
-        new = _begin_or_wait(context, new, command.at)
-    _store(context, new, known)
+        outbox.check_capacity(context.txn)
+        new = _start_or_wait(context, new, command.at)
+    _store(context, new, existing)
     return ["ok", new.current]
 
 
 def run_live(context: CommandContext, command: commands.ScheduledLive) -> Result:
     """Count a retried run as live again."""
-    known = find(context.txn, command.schedule)
-    if known is None or known.plan.overlap == ALLOW:
+    existing = find(context.txn, command.schedule)
+    if existing is None or existing.plan.overlap == ALLOW:
         return ["ok", "dropped"]
-    _track(context, known, command.run_id)
+    _track(context, existing, command.run_id)
     return ["ok", "told"]
 
 
 def run_ended(context: CommandContext, command: commands.ScheduledEnded) -> Result:
     """Record the end of one of a schedule's runs. If it was the last live one, start the next waiting run."""
-    known = find(context.txn, command.schedule)
-    if known is None:
+    existing = find(context.txn, command.schedule)
+    if existing is None:
         return ["ok", "dropped"]
-    was_tracked = scheduled_runs.remove(context, known.id, command.run_id)
-    if not known.current or known.current != command.run_id:
+    was_tracked = scheduled_runs.remove(context, existing.id, command.run_id)
+    if not existing.current or existing.current != command.run_id:
         if not was_tracked:
             return ["ok", "dropped"]
-        if known.current:
+        if existing.current:
             return ["ok", "told"]
-    spec = known.plan
-    missed = [at for at in known.behind if not _too_late(context, spec, at)]
-    new = _left_out(known, len(known.behind) - len(missed))
+    spec = existing.plan
+    missed = [at for at in existing.behind if not _is_too_late(context, spec, at)]
+    new = _count_skipped(existing, len(existing.behind) - len(missed))
     new = replace(new, current="", begun=0, missed=missed)
-    _store(context, new if _is_busy(context, new) else _begin_next(context, new), known)
+    _store(context, new if _is_busy(context, new) else _start_next(context, new), existing)
     return ["ok", "told"]
 
 
-def _begin_next(context: CommandContext, schedule: Schedule) -> Schedule:
+def _start_next(context: CommandContext, schedule: Schedule) -> Schedule:
     if schedule.missed and not 0 < schedule.waiting < schedule.missed[0]:
-        return _begin(context, schedule, schedule.missed[0], awaited=True)
+        return _start_run(context, schedule, schedule.missed[0], awaited=True)
     if schedule.waiting:
-        return _begin(context, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
+        return _start_run(context, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
     return schedule
 
 
@@ -315,45 +324,47 @@ def _is_busy(context: CommandContext, schedule: Schedule) -> bool:
     return bool(schedule.current or scheduled_runs.first(context.txn, schedule.id))
 
 
-def not_begun(context: CommandContext, command: commands.NotBegun) -> Result:
+def not_started(context: CommandContext, command: commands.NotBegun) -> Result:
     """Decrement a schedule's ``fired`` count for a message that started no run."""
     message = outbox.find(context.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
-    known = None if parent is None or parent.path else find(context.txn, parent.id)
-    if known is None or not known.fired:  # Its parent is a run, or a deleted schedule.
+    existing = None if parent is None or parent.path else find(context.txn, parent.id)
+    if existing is None or not existing.fired:  # Its parent is a run, or a deleted schedule.
         return ["ok", "dropped"]
-    _store(context, replace(known, fired=known.fired - 1), known)
+    _store(context, replace(existing, fired=existing.fired - 1), existing)
     return ["ok", "told"]
 
 
-def _begin_or_wait(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+def _start_or_wait(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     overlap = schedule.plan.overlap
     if overlap in (SKIP, BUFFER_ONE) and context.now - at > LATE_MS:
-        return _make_up(context, schedule, at)
+        return _catch_up(context, schedule, at)
     if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= context.now:
-        return _left_out(schedule)  # The next time is due too, and would stop this run.
+        return _count_skipped(schedule)  # The next time is due too, and would stop this run.
     if overlap == ALLOW or not _is_busy(context, schedule):
-        return _begin(context, schedule, at, awaited=overlap != ALLOW)
+        return _start_run(context, schedule, at, awaited=overlap != ALLOW)
     if overlap in (SKIP, BUFFER_ONE):
         waits = not schedule.waiting and (overlap == BUFFER_ONE or schedule.missed)
-        return replace(schedule, waiting=at) if waits else _left_out(schedule)
-    how = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
-    scheduled_runs.close_all(context, schedule.id, how)
+        return replace(schedule, waiting=at) if waits else _count_skipped(schedule)
+    policy = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
+    scheduled_runs.close_all(context, schedule.id, policy)
     if schedule.waiting:
-        return replace(_left_out(schedule), waiting=at)
+        return replace(_count_skipped(schedule), waiting=at)
     if schedule.current:
-        outbox.close(context, schedule.begun, RunId(schedule.current), how)
+        outbox.close(context, schedule.begun, RunId(schedule.current), policy)
     return replace(schedule, waiting=at)
 
 
-def _make_up(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+def _catch_up(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     """Start the run for a missed time, or append the time to the backlog if another run is live."""
     missed = [*schedule.missed, at]
     if len(missed) > MISSED_MAX:  # After several outages.
-        schedule = _left_out(schedule)
+        schedule = _count_skipped(schedule)
         del missed[1]
     schedule = replace(schedule, missed=missed)
-    return schedule if _is_busy(context, schedule) else _begin(context, schedule, at, awaited=True)
+    return (
+        schedule if _is_busy(context, schedule) else _start_run(context, schedule, at, awaited=True)
+    )
 
 
 def _post_start(
@@ -364,19 +375,21 @@ def _post_start(
     run_id = run_id_of(schedule.id, at)
     parent = Parent(schedule.id, 0, "", awaited, context.index)
     begin = Begin(run_id, parent.encode(), spec.name, spec.version, spec.input)
-    lost = restored_runs.may_have_fired(context.txn, at, buffered=buffered)
-    return run_id, outbox.post(context, replace(begin, restored=lost))
+    maybe_started = restored_runs.may_have_fired(context.txn, at, buffered=buffered)
+    return run_id, outbox.post(context, replace(begin, restored=maybe_started))
 
 
-def _begin(context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
+def _start_run(
+    context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool
+) -> Schedule:
     run_id, number = _post_start(context, schedule, at, awaited=awaited, buffered=awaited)
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
 
 
-def ask_again(context: CommandContext, schedule: Schedule) -> None:
+def request_again(context: CommandContext, schedule: Schedule) -> None:
     """Post the start of a schedule's current run again, unless that message is still in the outbox."""
-    scheduled_runs.ask_again(context, schedule.id)
+    scheduled_runs.request_again(context, schedule.id)
     if schedule.current and outbox.find(context.txn, schedule.begun) is None:
         spec = schedule.plan
         parent = Parent(schedule.id, 0, "", awaited=True, asked=context.index).encode()
@@ -384,11 +397,11 @@ def ask_again(context: CommandContext, schedule: Schedule) -> None:
         _store(context, replace(schedule, begun=outbox.post(context, begin)), schedule)
 
 
-def _left_out(schedule: Schedule, times: int = 1) -> Schedule:
+def _count_skipped(schedule: Schedule, times: int = 1) -> Schedule:
     return replace(schedule, left_out=schedule.left_out + times)
 
 
-def _too_late(context: CommandContext, spec: Spec, at: Millis) -> bool:
+def _is_too_late(context: CommandContext, spec: Spec, at: Millis) -> bool:
     return bool(spec.catch_up) and context.now - at > spec.catch_up
 
 
@@ -399,7 +412,7 @@ def _check_id(schedule: str) -> None:
     runs.check_run_id(schedule)
 
 
-def _sealed_alike(old: Spec, new: Spec) -> bool:
+def _differs_only_in_encryption(old: Spec, new: Spec) -> bool:
     """Return whether two specs differ only in the encryption of the same input."""
     same = bare(old.input) == bare(new.input) and replace(old, input=new.input) == new
     return same and old.input != new.input
@@ -419,12 +432,14 @@ def _check_spec(data: bytes) -> Spec:
         raise UsageError(f"an overlap is one of {', '.join(OVERLAPS)}, not {spec.overlap!r:.40}")
     if max(len(spec.when), len(spec.zone), len(spec.name)) > TEXT_LENGTH_MAX:
         raise UsageError(f"name, times and zone have at most {TEXT_LENGTH_MAX} characters each")
-    if not isinstance(canonical(spec.input, "the input of a schedule"), list | dict | Sealed):
+    if not isinstance(
+        unpack_canonical(spec.input, "the input of a schedule"), list | dict | Sealed
+    ):
         raise UsageError("the input of a schedule is a list by position or a map by name")
     return spec
 
 
-def _bounded(spec: Spec, at: Millis) -> Millis:
+def _checked_next_time(spec: Spec, at: Millis) -> Millis:
     """Validate a schedule's next time; return it, or `NEVER` if it is past the schedule's end."""
     if at > DUE_MAX or 0 < at < spec.start_at:
         raise UsageError("the next time of a schedule is from its start on")
@@ -447,17 +462,17 @@ def _decode(schedule: str, data: bytes) -> Schedule:
     return Schedule(schedule, *values)
 
 
-def _changed(known: Schedule) -> Refused:
+def _revision_conflict(existing: Schedule) -> Refused:
     return Refused(
-        "schedule_conflict", f"schedule {known.id} is at revision {known.revision} by now"
+        "schedule_conflict", f"schedule {existing.id} is at revision {existing.revision} by now"
     )
 
 
-def _found(reader: Reader, schedule: str) -> Schedule:
-    known = find(reader, schedule)
-    if known is None:
+def _get_schedule(reader: Reader, schedule: str) -> Schedule:
+    existing = find(reader, schedule)
+    if existing is None:
         raise Refused("unknown_schedule", f"no schedule is called {schedule!r:.200}")
-    return known
+    return existing
 
 
 def find(reader: Reader, schedule: str) -> Schedule | None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.machines import callbacks, children, event_state, generations, mail, runs
-from raftoral.machines.appends import ended, finish, grow, is_short, too_long
+from raftoral.machines.appends import append_events, end_if_too_long, end_run, is_short, mark_ended
 from raftoral.machines.events import Settled
 from raftoral.replay import history
 from raftoral.replay.history import ActivityEnded, RunEnded
@@ -32,7 +32,7 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
     if (command.epoch, command.base, command.chain) != (run.epoch, run.length, run.chain):
         why = "another owner" if command.epoch != run.epoch else "the history went on"
         return ["refused", "stale", why, run.epoch, run.length]
-    events = _decoded(command)
+    events = _decode_events(command)
     if (
         len(events) == 1
         and type(events[0]) is ActivityEnded
@@ -40,35 +40,35 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
         and is_short(run.length + 1, run.size + len(command.events[0]))
     ):
         # Fast path: the most common settlement changes nothing but the history.
-        grown = runs.extend(context.txn, run, command.events, context.now)
-        context.events.append(Settled(grown, run.length, command.events))
-        return ["ok", grown.length]
+        updated = runs.extend(context.txn, run, command.events, context.now)
+        context.events.append(Settled(updated, run.length, command.events))
+        return ["ok", updated.length]
     last = events[-1] if events else None
-    stop = None
+    termination = None
     if not isinstance(last, history.ContinuedAsNew):
-        stop = too_long(run, events, sum(map(len, command.events)))
-    if stop is not None:
-        return ["ok", finish(context, run, stop).length]
-    grown = run._replace(behind=None) if command.caught_up else run
+        termination = end_if_too_long(run, events, sum(map(len, command.events)))
+    if termination is not None:
+        return ["ok", end_run(context, run, termination).length]
+    updated = run._replace(behind=None) if command.caught_up else run
     for event in events:
-        take = _TAKE.get(type(event))
-        if take is not None:
-            grown = take(context, grown, event)
+        handler = _HANDLERS.get(type(event))
+        if handler is not None:
+            updated = handler(context, updated, event)
     if isinstance(last, RunEnded):
-        grown = ended(context, grown, last)
-    grown = grow(context, run, grown, command.events)
+        updated = mark_ended(context, updated, last)
+    updated = append_events(context, run, updated, command.events)
     if isinstance(last, history.ContinuedAsNew):
-        grown = generations.restart(context, grown, last, command.rules)
-    return ["ok", grown.length]
+        updated = generations.continue_as_new(context, updated, last, command.rules)
+    return ["ok", updated.length]
 
 
-def _decoded(command: commands.Settle) -> list[history.Event]:
+def _decode_events(command: commands.Settle) -> list[history.Event]:
     """Decode and validate a settlement's events. Only the last one may end the run or its generation."""
     events = command.events
-    fits = bool(events) or command.caught_up
+    is_valid = bool(events) or command.caught_up
     for data in events:
-        fits = fits and 0 < len(data) <= history.EVENT_BYTES_MAX
-    if not fits:
+        is_valid = is_valid and 0 < len(data) <= history.EVENT_BYTES_MAX
+    if not is_valid:
         raise UsageError(
             f"a settlement has events, each of at most {history.EVENT_BYTES_MAX:,} bytes"
         )
@@ -86,69 +86,69 @@ _LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
 
 # ------------------------------------------------------------------ handlers of single events
 def _timer_fired(context: CommandContext, run: Run, event: history.TimerFired) -> Run:
-    event_state.check_fired(context, run, event.path)
-    event_state.timer_over(context.txn, run, event.path)
+    event_state.check_timer_due(context, run, event.path)
+    event_state.delete_timer(context.txn, run, event.path)
     return run
 
 
-def _taken(context: CommandContext, run: Run, event: history.SignalReceived) -> Run:
-    mail.take(context, run, event)
-    event_state.timer_over(context.txn, run, event.path)
+def _signal_received(context: CommandContext, run: Run, event: history.SignalReceived) -> Run:
+    mail.receive_signal(context, run, event)
+    event_state.delete_timer(context.txn, run, event.path)
     return run
 
 
-def _updated(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
-    mail.answer(context, run, event)
+def _update_answered(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
+    mail.respond_to_update(context, run, event)
     return run._replace(behind=event.update_id) if event.ok else run
 
 
-def _child_left(context: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
-    children.leave(context, run, event.path)
+def _child_abandoned(context: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
+    children.close(context, run, event.path)
     return run
 
 
 def _callback_opened(context: CommandContext, run: Run, event: history.CallbackOpened) -> Run:
-    callbacks.opened(context, run, event)
+    callbacks.open_callback(context, run, event)
     return run
 
 
-def _callback_done(context: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
-    callbacks.timed_out(context, run, event)
+def _callback_ended(context: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
+    callbacks.time_out(context, run, event)
     return run
 
 
-def _ended(_context: CommandContext, run: Run, event: RunEnded) -> Run:
+def _run_ended(_context: CommandContext, run: Run, event: RunEnded) -> Run:
     if event.status == "terminated":
         raise UsageError("only a group terminates a run")
     return run
 
 
-def _never(_context: CommandContext, _run: Run, event: history.Event) -> Run:
+def _reject_arrival(_context: CommandContext, _run: Run, event: history.Event) -> Run:
     raise UsageError(f"only a group writes {type(event).__name__} into a history")
 
 
-_TAKE: Final[dict[type[history.Event], Callable[[CommandContext, Run, Any], Run]]] = {
-    history.AttemptFailed: event_state.attempt_failed,
-    history.HeartbeatNoted: event_state.heartbeat_noted,
-    history.ActivityEnded: event_state.attempt_over,
-    history.CellSet: event_state.cell_set,
-    history.TimerStarted: event_state.timer_set,
+_HANDLERS: Final[dict[type[history.Event], Callable[[CommandContext, Run, Any], Run]]] = {
+    history.AttemptFailed: event_state.record_failure,
+    history.HeartbeatNoted: event_state.record_heartbeat,
+    history.ActivityEnded: event_state.clear_attempts,
+    history.CellSet: event_state.index_checkpoint,
+    history.TimerStarted: event_state.start_timer,
     history.TimerFired: _timer_fired,
-    history.SignalReceived: _taken,
-    history.UpdateAnswered: _updated,
-    history.ChildRequested: children.ask,
-    history.ChildAbandoned: _child_left,
+    history.SignalReceived: _signal_received,
+    history.UpdateAnswered: _update_answered,
+    history.ChildRequested: children.request,
+    history.ChildAbandoned: _child_abandoned,
     history.CallbackOpened: _callback_opened,
-    history.CallbackEnded: _callback_done,
-    history.RunEnded: _ended,
-    history.RunStarted: _never,
-    history.ChildEnded: _never,
-    history.CancelRequested: _never,
-    history.StepSkipped: _never,
-    history.CompensationsRetried: _never,
-    history.HistoryFull: _never,
-    history.LimitsRenewed: _never,
-    history.Paused: _never,
-    history.Resumed: _never,
+    history.CallbackEnded: _callback_ended,
+    history.RunEnded: _run_ended,
+    history.RunStarted: _reject_arrival,
+    history.ChildEnded: _reject_arrival,
+    history.CancelRequested: _reject_arrival,
+    history.StepSkipped: _reject_arrival,
+    history.CompensationsRetried: _reject_arrival,
+    history.HistoryFull: _reject_arrival,
+    history.LimitsRenewed: _reject_arrival,
+    history.Paused: _reject_arrival,
+    history.Resumed: _reject_arrival,
 }
 """The handler that validates and applies each class of event. Other classes are only appended."""

@@ -25,7 +25,7 @@ from raftoral.machines import (
 )
 from raftoral.machines.children import parent_of
 from raftoral.machines.commands import POLICIES, REJECT, RESUME, RESUME_ANEW, RETRY_FAILED
-from raftoral.machines.context import Refused, check_slot, value_of
+from raftoral.machines.context import Refused, check_slot, unpack_value
 from raftoral.machines.deduplication import check_request
 from raftoral.machines.events import RunCreated
 from raftoral.machines.lifecycle import status_of
@@ -60,17 +60,17 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
         raise UsageError(f"a policy is one of {', '.join(POLICIES)}, not {command.policy!r:.40}")
     search.check_names(command.search)
     check_request(command.request)
-    known = runs.find(context.txn, command.run_id)
-    if known is not None and not _gives_way(known, command):
-        return join(context, known, command, parent)
-    check_room(context.txn)
-    generation = _next_generation(context, command) if known is None else known.generation + 1
-    run = outbox.begun(context, _new(context, command, known, generation))
+    existing = runs.find(context.txn, command.run_id)
+    if existing is not None and not _should_replace(existing, command):
+        return join(context, existing, command, parent)
+    check_capacity(context.txn)
+    generation = _next_generation(context, command) if existing is None else existing.generation + 1
+    run = outbox.with_origin(context, _new_run(context, command, existing, generation))
     started = history.RunStarted(
         run.name,
         run.version,
         run.meaning_hash,
-        value_of(command.input),
+        unpack_value(command.input),
         context.now,
         "" if parent is None else parent.id,
         run.generation,
@@ -79,10 +79,10 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     event = history.encode(started, floats=True)
     events = [event]
     if command.queue:
-        run = in_queue(context, run, command.queue, command.key, command.priority)
+        run = enqueue(context, run, command.queue, command.key, command.priority)
         events.append(history.encode(history.Paused(queued_runs.reason_of(run))))
-    if known is not None:
-        _replace(context, known)
+    if existing is not None:
+        _replace(context, existing)
     run = runs.append(context.txn, run, events, context.now)
     runs.put(context.txn, run, None)
     context.events.append(RunCreated(run, event))
@@ -96,12 +96,12 @@ def checked_rules(number: int) -> int:
     return number
 
 
-def in_queue(context: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
+def enqueue(context: CommandContext, run: Run, queue: str, key: str, priority: int) -> Run:
     """Request a permit from a queue; return the run, paused until the permit is granted."""
     check_key(queue)
     if not 1 <= priority <= PRIORITY_LAST:
         raise UsageError(f"a priority is from 1 to {PRIORITY_LAST}, not {priority}")
-    run = queued_runs.ask(context, run, queue, key, priority)
+    run = queued_runs.request_permit(context, run, queue, key, priority)
     why = queued_runs.reason_of(run)
     status = status_of(run.owner, why)
     return run._replace(paused=why, status=status, reason=why if run.owner else run.reason)
@@ -111,7 +111,7 @@ def _replace(context: CommandContext, old: Run) -> None:
     """Delete a run that a new run with the same id replaces, keeping only its history."""
     search.clear(context.txn, old)
     runs.remove(context.txn, old)
-    keyspace.clear_beside_history(context.txn, old.id)
+    keyspace.clear_except_history(context.txn, old.id)
     runs.keep_generation(context.txn, old, old.ended_age)
 
 
@@ -126,41 +126,43 @@ def _check_id(run_id: str, parent: Parent | None) -> None:
         raise UsageError(f"the child of that step is {parent.child()}, not {run_id:.200}")
 
 
-def check_room(reader: Reader) -> None:
+def check_capacity(reader: Reader) -> None:
     """Raise a temporary refusal if the group has its maximum number of live runs."""
     live = sum(keyspace.number_of(reader.get(keyspace.count_key(each))) for each in runs.LIVE)
     if live >= LIVE_RUNS_MAX:
         raise Refused("unavailable", f"the group has {live:,} live runs, its bound; try later")
 
 
-def taken(run_id: RunId, known: Removed, *, same: bool) -> Refused:
+def id_reserved(run_id: RunId, tombstone: Removed, *, same: bool) -> Refused:
     """Return the refusal for a start with a purged run's id. ``same``: it has that run's workflow and input."""
-    code, message = purged_runs.absence_of(run_id, known)
-    anew = "" if known.status == COMPLETED else ", or the policy `retry_failed`"
-    advice = f"{message}. Its id stays taken for a while; use another one{anew}"
+    code, message = purged_runs.absence_of(run_id, tombstone)
+    retry_hint = "" if tombstone.status == COMPLETED else ", or the policy `retry_failed`"
+    advice = f"{message}. Its id stays taken for a while; use another one{retry_hint}"
     return Refused(code if same else "run_conflict", advice)
 
 
 def _next_generation(context: CommandContext, command: commands.StartRun) -> int:
     """Return the generation for a run whose id has no record; refuse if a purged run still reserves the id."""
     retention.check_cleared(context.txn, command.run_id)
-    known = purged_runs.find(context.txn, command.run_id)
-    if known is None:
+    tombstone = purged_runs.find(context.txn, command.run_id)
+    if tombstone is None:
         return 0
-    work = purged_runs.work_of(command.name, sha256(bare(command.input)).digest())
-    copy = command.request != "" and known.request == purged_runs.digest(command.request)
-    if copy or command.policy != RETRY_FAILED or known.status == COMPLETED:
-        same = copy or (command.policy != REJECT and known.work == work)
-        raise taken(command.run_id, known, same=same)
-    purged_runs.free(context.txn, command.run_id, known)
-    return known.generation + 1
+    work = purged_runs.work_digest(command.name, sha256(bare(command.input)).digest())
+    is_duplicate = command.request != "" and tombstone.request == purged_runs.digest(
+        command.request
+    )
+    if is_duplicate or command.policy != RETRY_FAILED or tombstone.status == COMPLETED:
+        same = is_duplicate or (command.policy != REJECT and tombstone.work == work)
+        raise id_reserved(command.run_id, tombstone, same=same)
+    purged_runs.release(context.txn, command.run_id, tombstone)
+    return tombstone.generation + 1
 
 
-def _new(
+def _new_run(
     context: CommandContext, command: commands.StartRun, old: Run | None, generation: int
 ) -> Run:
     """Return the new run's record. Its retention is at least that of ``old``, the run that it replaces."""
-    owner = owners.chosen(context.txn, command)
+    owner = owners.choose_owner(context.txn, command)
     return Run(
         command.run_id,
         command.name,
@@ -183,32 +185,33 @@ def _new(
         request=command.request,
         retention=command.retention if old is None else max(command.retention, old.retention),
         id_retention=command.id_retention,
-        encrypted=may_be_sealed(command.input) and bool(history.sealed_in(value_of(command.input))),
+        encrypted=may_be_sealed(command.input)
+        and bool(history.sealed_in(unpack_value(command.input))),
         restored=command.restored,
     )
 
 
-def _gives_way(known: Run, command: commands.StartRun) -> bool:
+def _should_replace(existing: Run, command: commands.StartRun) -> bool:
     """Return True to replace an existing run and False to join it; raise `Refused` on a conflict."""
-    if command.request and command.request == known.request:
+    if command.request and command.request == existing.request:
         return False
     if command.policy == REJECT:
         raise Refused(
-            "run_conflict", f"run {known.id} exists, it is {known.status}; use another id"
+            "run_conflict", f"run {existing.id} exists, it is {existing.status}; use another id"
         )
-    if command.parent and known.parent == command.parent:
+    if command.parent and existing.parent == command.parent:
         return False
     if command.policy in (RESUME, RESUME_ANEW):
         # A retried parent may request something different, based on the steps that it has repeated.
-        if not known.live:
-            return not does_same(known, command)
-    elif not known.live and _is_of_old_parent(known, command):
+        if not existing.live:
+            return not has_same_input(existing, command)
+    elif not existing.live and _is_of_old_parent(existing, command):
         return True
-    if command.policy == RETRY_FAILED and not known.live and known.status != COMPLETED:
+    if command.policy == RETRY_FAILED and not existing.live and existing.status != COMPLETED:
         return True
-    if does_same(known, command):
+    if has_same_input(existing, command):
         return False
-    other = "another input" if known.name == command.name else f"workflow {known.name}"
+    other = "another input" if existing.name == command.name else f"workflow {existing.name}"
     raise Refused(
         "run_conflict",
         f"run {command.run_id} exists with {other}; an id names one run. Use another id, or the "
@@ -216,30 +219,33 @@ def _gives_way(known: Run, command: commands.StartRun) -> bool:
     )
 
 
-def does_same(known: Run, command: commands.StartRun) -> bool:
+def has_same_input(existing: Run, command: commands.StartRun) -> bool:
     """Return whether a run has the workflow and the input that ``command`` would start."""
-    return known.name == command.name and known.input_hash == sha256(bare(command.input)).digest()
+    return (
+        existing.name == command.name
+        and existing.input_hash == sha256(bare(command.input)).digest()
+    )
 
 
-def _is_of_old_parent(known: Run, command: commands.StartRun) -> bool:
-    """Return whether ``known`` is the child of an earlier, purged run that had the same id as the new parent."""
-    old, new = parent_of(known.parent), parent_of(command.parent)
+def _is_of_old_parent(existing: Run, command: commands.StartRun) -> bool:
+    """Return whether ``existing`` is the child of an earlier, purged run that had the same id as the new parent."""
+    old, new = parent_of(existing.parent), parent_of(command.parent)
     return old is not None and new is not None and new.path != "" and old.asked < new.asked
 
 
 def join(
-    context: CommandContext, known: Run, command: commands.StartRun, parent: Parent | None
+    context: CommandContext, existing: Run, command: commands.StartRun, parent: Parent | None
 ) -> Result:
     """Join an existing run. A parent that awaits it is sent its end, even if that was sent before."""
-    run = outbox.begun(context, known)
+    run = outbox.with_origin(context, existing)
     if parent is not None and parent.awaited:
         run = run._replace(parent=command.parent)
-        if not run.live and (not run.untold or run.parent != known.parent):
+        if not run.live and (not run.untold or run.parent != existing.parent):
             last = history.decode(runs.last_event(context.txn, run))
             assert isinstance(last, RunEnded), "a run that has ended has an end"
-            run = children.tell(context, run, last)
-    if run != known:
-        runs.put(context.txn, run, known)
+            run = children.report_end(context, run, last)
+    if run != existing:
+        runs.put(context.txn, run, existing)
     # Schedules count the runs that they start, even if the first response to this same start was lost.
-    began = parent is not None and not parent.path and known.parent == command.parent
-    return ["ok", "started" if began else "joined", known.version]
+    is_own_start = parent is not None and not parent.path and existing.parent == command.parent
+    return ["ok", "started" if is_own_start else "joined", existing.version]

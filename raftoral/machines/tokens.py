@@ -65,10 +65,10 @@ def add(txn: Transaction, now: int, command: AddToken) -> None:
     new = Token(
         command.digest, command.name, command.scopes, now, now + command.lifetime, revoked=False
     )
-    known = find(txn, new.id)
-    if known is None:
+    existing = find(txn, new.id)
+    if existing is None:
         _put(txn, new)
-    elif known.digest != new.digest:
+    elif existing.digest != new.digest:
         raise UsageError("another token has the same id; make a new one")
 
 
@@ -78,8 +78,8 @@ def revoke(txn: Transaction, command: Revoke) -> None:
         if not re.fullmatch("[0-9a-fA-F]{1,40}", command.id):
             raise UsageError("the serial number of a certificate has up to 40 hexadecimal digits")
         txn.put(REVOKED + b"%x" % int(command.id, 16), b"")
-    elif (known := find(txn, command.id)) is not None:
-        _put(txn, known._replace(revoked=True))
+    elif (existing := find(txn, command.id)) is not None:
+        _put(txn, existing._replace(revoked=True))
     else:
         raise UsageError("no token has this id; `raftoral tokens` lists them")
 

@@ -150,24 +150,26 @@ def current() -> ActivityContext:
         raise UsageError("only an activity that a node runs has an attempt") from None
 
 
-def for_next_attempt(failure: list[Value], told: bytes, context: ActivityContext) -> list[Value]:
+def for_next_attempt(
+    failure: list[Value], heartbeat: bytes, context: ActivityContext
+) -> list[Value]:
     """Return a stored failure, extended with the data that the next attempt needs.
 
-    That is the last heartbeat, packed in ``told``, and the parts to repeat.
+    That is the last heartbeat, packed in ``heartbeat``, and the parts to repeat.
     """
     name, message, details, *where = failure
-    more: dict[str, Value] = {LAST_HEARTBEAT: unpack(told)} if told else {}
+    extra: dict[str, Value] = {LAST_HEARTBEAT: unpack(heartbeat)} if heartbeat else {}
     if context.memory.redo:
-        more[PARTS_TO_REDO] = [*context.memory.redo]
-    if not more or not isinstance(details, dict):
+        extra[PARTS_TO_REDO] = [*context.memory.redo]
+    if not extra or not isinstance(details, dict):
         return failure
-    whole: list[Value] = [name, message, {**details, **more}, *where]
+    extended: list[Value] = [name, message, {**details, **extra}, *where]
     try:
-        pack_value(whole)
+        pack_value(extended)
     except (InvalidInput, LimitExceeded):
-        more |= {key: value for key, value in details.items() if key == "outcome"}
-        return [name, f"{message!s} (its fields are left out: they are too large)", more, *where]
-    return whole
+        extra |= {key: value for key, value in details.items() if key == "outcome"}
+        return [name, f"{message!s} (its fields are left out: they are too large)", extra, *where]
+    return extended
 
 
 def heartbeat_of(failure: list[Value]) -> Value:

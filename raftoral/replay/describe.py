@@ -66,14 +66,16 @@ def _line(event: Event) -> str:
         case CellSet(path, value):
             return f"CellSet {path} = {short(value)}"
         case AttemptFailed(path, attempt, error, _):
-            return f"AttemptFailed {path} attempt {attempt}: {_failure(error)}"
+            return f"AttemptFailed {path} attempt {attempt}: {_failure_text(error)}"
         case HeartbeatNoted(path, details):
             return f"HeartbeatNoted {path} {short(details)}"
         case Remembered(path, part, _, value):
             return f"Remembered {path} {part} = {short(value)}"
         case ActivityEnded(path, call, ok, value, attempts):
             tries = f" ({attempts} attempts)" if attempts > 1 else ""
-            return f"ActivityEnded {path} = {describe_call(call)} -> {_outcome(ok, value)}{tries}"
+            return (
+                f"ActivityEnded {path} = {describe_call(call)} -> {_outcome_text(ok, value)}{tries}"
+            )
         case TimerStarted(path, due):
             return f"TimerStarted {path} due {short(instant_of(due))}"
         case TimerFired(path):
@@ -86,16 +88,16 @@ def _line(event: Event) -> str:
             return f"BranchesOpened {path} with {n} branches"
         case BranchesClosed(path, order):
             return f"BranchesClosed {path} in the order {', '.join(map(str, order))}"
-        case ChildRequested(path, child, name, version, given):
-            return f"ChildRequested {path} = {name}{f' v{version}' if version else ''} {short(given)} as {child}"
+        case ChildRequested(path, child, name, version, arguments):
+            return f"ChildRequested {path} = {name}{f' v{version}' if version else ''} {short(arguments)} as {child}"
         case ChildAbandoned(path):
             return f"ChildAbandoned {path}"
         case ChildEnded(path, ok, value):
-            return f"ChildEnded {path} -> {_outcome(ok, value)}"
+            return f"ChildEnded {path} -> {_outcome_text(ok, value)}"
         case CallbackOpened(path):
             return f"CallbackOpened {path}"  # The token is a secret.
         case CallbackEnded(path, ok, value):
-            return f"CallbackEnded {path} -> {_outcome(ok, value)}"
+            return f"CallbackEnded {path} -> {_outcome_text(ok, value)}"
         case CompensationsRetried():
             return "CompensationsRetried"
         case StepSkipped(path, reason):
@@ -111,20 +113,22 @@ def _line(event: Event) -> str:
         case ValueRecorded(path, kind, value):
             return f"ValueRecorded {path} {kind} {short(value)}"
         case UpdateAnswered(path, update_id, value, ok, answer):
-            return f"UpdateAnswered {path} {short(value)} -> {_outcome(ok, answer)} ({update_id})"
-        case ContinuedAsNew(given, newest):
-            return f"ContinuedAsNew {short(given)}{' on the newest version' * newest}"
+            return (
+                f"UpdateAnswered {path} {short(value)} -> {_outcome_text(ok, answer)} ({update_id})"
+            )
+        case ContinuedAsNew(arguments, newest):
+            return f"ContinuedAsNew {short(arguments)}{' on the newest version' * newest}"
         case RunEnded("completed", value):
             return f"RunEnded completed {short(value)}"
         case RunEnded(status, value):
-            return f"RunEnded {status} {_failure(value)}"
+            return f"RunEnded {status} {_failure_text(value)}"
 
 
-def _outcome(ok: bool, value: Value) -> str:
-    return short(value) if ok else f"failed {_failure(value)}"
+def _outcome_text(ok: bool, value: Value) -> str:
+    return short(value) if ok else f"failed {_failure_text(value)}"
 
 
-def _failure(value: Value) -> str:
+def _failure_text(value: Value) -> str:
     error = as_error(value)
     return f"{error_line(error)} at {error.where}" if error.where else error_line(error)
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.replay.scheduler import Begin
 
-AROUND: Final = 3
+CONTEXT_ROWS: Final = 3
 """How many rows of the table are shown before the divergence, and after it."""
 
 DIFFERENCES_MAX: Final = 8
@@ -105,23 +105,33 @@ def compare(
     the code yields every recorded step, in the recorded order within each branch.
     """
     branches = branches_of(recorded, yielded)
-    mine, theirs = by_branch(recorded, branches), by_branch(yielded, branches)
-    firsts = [
-        (mine[branch][index], branch, index)
+    recorded_by_branch, yielded_by_branch = (
+        by_branch(recorded, branches),
+        by_branch(yielded, branches),
+    )
+    mismatches = [
+        (recorded_by_branch[branch][index], branch, index)
         for branch in branches
-        if (index := _first_difference(mine[branch], theirs[branch])) is not None
+        if (index := _first_difference(recorded_by_branch[branch], yielded_by_branch[branch]))
+        is not None
     ]
-    if not firsts:
+    if not mismatches:
         return None
-    known = {step.name for step in yielded}
+    yielded_names = {step.name for step in yielded}
     # Prefer branches in which the code yielded something: one that it never reached explains nothing.
-    told = [first for first in firsts if first[2] < len(theirs[first[1]]) or ended] or firsts
-    old, branch, index = min(told, key=lambda first: first[0].position)
-    now = theirs[branch][index : index + 1]
-    cause, words, differences = _judge(mine[branch][index:], theirs[branch][index:], known, ended)
+    reached = [
+        mismatch
+        for mismatch in mismatches
+        if mismatch[2] < len(yielded_by_branch[mismatch[1]]) or ended
+    ] or mismatches
+    old, branch, index = min(reached, key=lambda mismatch: mismatch[0].position)
+    now = yielded_by_branch[branch][index : index + 1]
+    cause, message, differences = _diagnose(
+        recorded_by_branch[branch][index:], yielded_by_branch[branch][index:], yielded_names, ended
+    )
     rows, at = _table(recorded, yielded, old, now[0] if now else None)
     line = now[0].line if now else ""
-    return Divergence(cause, words, tuple(differences), rows, at, line, ended)
+    return Divergence(cause, message, tuple(differences), rows, at, line, ended)
 
 
 def _first_difference(recorded: Sequence[Step], yielded: Sequence[Step]) -> int | None:
@@ -132,84 +142,90 @@ def _first_difference(recorded: Sequence[Step], yielded: Sequence[Step]) -> int 
 
 
 def _same(old: Step, new: Step) -> bool:
-    return old.name == new.name and _same_kind(old, new) and _same_asked(old, new)
+    return old.name == new.name and _same_kind(old, new) and _same_arguments(old, new)
 
 
 def _same_kind(old: Step, new: Step) -> bool:
     return old.kind == new.kind or (old.kind == WAIT and new.kind in _TIMERS)
 
 
-def _same_asked(old: Step, new: Step) -> bool:
+def _same_arguments(old: Step, new: Step) -> bool:
     # Plain `==` would treat True, 1 and 1.0 as equal.
-    return old.asked is None or new.asked is None or _exact(old.asked) == _exact(new.asked)
+    return (
+        old.arguments is None
+        or new.arguments is None
+        or _typed(old.arguments) == _typed(new.arguments)
+    )
 
 
-def _exact(value: Any) -> Any:
+def _typed(value: Any) -> Any:
     match value:
         case list() | tuple():
-            return [_exact(one) for one in value]
+            return [_typed(one) for one in value]
         case dict():
-            return {key: _exact(one) for key, one in value.items()}
+            return {key: _typed(one) for key, one in value.items()}
         case _:
             return type(value).__name__, value
 
 
 # ------------------------------------------------------------------ the cause
-def _judge(
-    old: Sequence[Step], new: Sequence[Step], known: set[tuple[str, int]], ended: bool
+def _diagnose(
+    old: Sequence[Step], new: Sequence[Step], yielded_names: set[tuple[str, int]], ended: bool
 ) -> tuple[str, str, list[str]]:
     """Return the cause, explanation and differing values, given one branch's steps from the divergence on."""
     was = old[0]
     if not new:
-        return "removed", f"{_called(was)} is not here any more", []
+        return "removed", f"{_label(was)} is not here any more", []
     now = new[0]
     if was.name == now.name:
-        return _changed(was, now)
+        return _diagnose_change(was, now)
     if now.path == END:
-        return "returned", f"the code ends here ({now.text}), before {_called(was)}", []
+        return "returned", f"the code ends here ({now.text}), before {_label(was)}", []
     if was.path == END:
-        return "goes on", f"the code goes on with {_called(now)} where the run had ended", []
+        return "goes on", f"the code goes on with {_label(now)} where the run had ended", []
     later = {step.name for step in new[1:]}
     recorded_later = {step.name: step for step in old[1:]}
-    if now.name in recorded_later and _same_asked(recorded_later[now.name], now):
+    if now.name in recorded_later and _same_arguments(recorded_later[now.name], now):
         if was.name in later:
-            return "moved", f"{_called(was)} came before {_called(now)}, and comes after it now", []
-        gone = [step for step in old if step.position < recorded_later[now.name].position]
-        gone = [step for step in gone if step.name not in known and step.kind != CLOSED]
-        names = ", ".join(_called(step) for step in gone[:NAMES_MAX]) or _called(was)
-        if len(gone) > NAMES_MAX:
-            names += f" and {len(gone) - NAMES_MAX} more"
-        sure = f"{'is' if len(gone) < 2 else 'are'} gone{'' if ended else ', or come later'}"
-        return "removed", f"{names} {sure}: the code goes from there to {_called(now)}", []
-    if was.name not in known and was.kind == now.kind and was.asked is not None:
-        if _same_asked(was, now):
-            return "renamed", f"{_called(was)} is called {_called(now)} now", []
+            return "moved", f"{_label(was)} came before {_label(now)}, and comes after it now", []
+        missing = [step for step in old if step.position < recorded_later[now.name].position]
+        missing = [
+            step for step in missing if step.name not in yielded_names and step.kind != CLOSED
+        ]
+        names = ", ".join(_label(step) for step in missing[:NAMES_MAX]) or _label(was)
+        if len(missing) > NAMES_MAX:
+            names += f" and {len(missing) - NAMES_MAX} more"
+        verb = f"{'is' if len(missing) < 2 else 'are'} gone{'' if ended else ', or come later'}"
+        return "removed", f"{names} {verb}: the code goes from there to {_label(now)}", []
+    if was.name not in yielded_names and was.kind == now.kind and was.arguments is not None:
+        if _same_arguments(was, now):
+            return "renamed", f"{_label(was)} is called {_label(now)} now", []
         if difflib.SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
-            words = f"{_called(now)} is new here; did you rename {_called(was)}, and change it?"
-            return "renamed", words, _differences(was, now)
-    return "inserted", f"{_called(now)} is new here, before {_called(was)}", []
+            message = f"{_label(now)} is new here; did you rename {_label(was)}, and change it?"
+            return "renamed", message, _differences(was, now)
+    return "inserted", f"{_label(now)} is new here, before {_label(was)}", []
 
 
-def _changed(was: Step, now: Step) -> tuple[str, str, list[str]]:
+def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
     """Explain how two steps with the same name differ: in their kind, or in their arguments."""
     if not _same_kind(was, now):
-        words = f"{_called(was)} was a {_KINDS.get(was.kind, was.kind)}"
-        return "kind", f"{words} and is a {_KINDS.get(now.kind, now.kind)} now", []
+        message = f"{_label(was)} was a {_KINDS.get(was.kind, was.kind)}"
+        return "kind", f"{message} and is a {_KINDS.get(now.kind, now.kind)} now", []
     differences = _differences(was, now)
     if was.path == END:
         return "returned", "the code ends in something else", differences
     if was.kind == "compute":
-        before, after = unpack(was.asked), unpack(now.asked)
+        before, after = unpack(was.arguments), unpack(now.arguments)
         if isinstance(before, list) and isinstance(after, list) and before[0] != after[0]:
-            words = f"{_called(was)} called {before[0]!s}, and calls {after[0]!s} now"
-            return "arguments", words, differences
-        return "arguments", f"{_called(was)} is called with other arguments", differences
+            message = f"{_label(was)} called {before[0]!s}, and calls {after[0]!s} now"
+            return "arguments", message, differences
+        return "arguments", f"{_label(was)} is called with other arguments", differences
     others = {"child": "is called with another input", "branches": "has other branches"}
-    words = others.get(was.kind, "has another value")
-    return "arguments", f"{_called(was)} {words}", differences
+    message = others.get(was.kind, "has another value")
+    return "arguments", f"{_label(was)} {message}", differences
 
 
-def _called(step: Step) -> str:
+def _label(step: Step) -> str:
     if step.kind == CLOSED:
         return f"the end of `{step.path}`"
     return "the end" if step.path == END else f"`{step.path}`"
@@ -219,55 +235,59 @@ def _called(step: Step) -> str:
 def _differences(was: Step, now: Step) -> list[str]:
     match was.kind:
         case "compute":
-            return _call_differences(unpack(was.asked), unpack(now.asked))
+            return _call_differences(unpack(was.arguments), unpack(now.arguments))
         case "end" | "child":
             # Both hold the action first, and then its value.
-            pairs = zip(was.asked, now.asked, strict=True)
-            return _cut(line for old, new in pairs for line in _walk("", old, new))
+            pairs = zip(was.arguments, now.arguments, strict=True)
+            return _truncated(line for old, new in pairs for line in _diff("", old, new))
         case _:
-            return _cut(_walk("", was.asked, now.asked))
+            return _truncated(_diff("", was.arguments, now.arguments))
 
 
 def _call_differences(before: object, after: object) -> list[str]:
     match before, after:
-        case [str(), list(args), dict(kwargs)], [str(), list(others), dict(more)]:
-            return _cut([*_walk("argument ", args, others), *_walk("", kwargs, more)])
+        case [str(), list(args), dict(kwargs)], [str(), list(new_args), dict(new_kwargs)]:
+            return _truncated([*_diff("argument ", args, new_args), *_diff("", kwargs, new_kwargs)])
         case _:
             return ["the arguments are long, so only their digests were recorded"]
 
 
-def _cut(lines: Iterable[str]) -> list[str]:
-    found = list(lines)
-    left = len(found) - DIFFERENCES_MAX
-    return found if left <= 0 else [*found[:DIFFERENCES_MAX], f"and {left} more"]
+def _truncated(lines: Iterable[str]) -> list[str]:
+    shown = list(lines)
+    hidden = len(shown) - DIFFERENCES_MAX
+    return shown if hidden <= 0 else [*shown[:DIFFERENCES_MAX], f"and {hidden} more"]
 
 
-def _walk(place: str, old: object, new: object) -> Iterator[str]:
+def _diff(location: str, old: object, new: object) -> Iterator[str]:
     """Yield ``place: old -> new`` for each nested value that differs."""
     match old, new:
         case dict(), dict():
             for key in [*old, *(key for key in new if key not in old)]:
-                inner = f"{place}.{key}" if place.strip() else f"{place}{key}"
-                yield from _pair(inner, old, new, key)
+                inner = f"{location}.{key}" if location.strip() else f"{location}{key}"
+                yield from _diff_item(inner, old, new, key)
         case [*_], [*_]:
             one, other = list(old), list(new)
             for index in range(max(len(one), len(other))):
                 # Number arguments from 1.
-                inner = f"{place}{index + 1}" if place == "argument " else f"{place}[{index}]"
-                yield from _pair(inner, dict(enumerate(one)), dict(enumerate(other)), index)
+                inner = (
+                    f"{location}{index + 1}" if location == "argument " else f"{location}[{index}]"
+                )
+                yield from _diff_item(inner, dict(enumerate(one)), dict(enumerate(other)), index)
         case _:
-            if _exact(old) != _exact(new):
-                name = f"{place}: " if place else ""
+            if _typed(old) != _typed(new):
+                name = f"{location}: " if location else ""
                 yield f"{name}{short(old, 50)} -> {short(new, 50)}"
 
 
-def _pair(place: str, old: dict[Any, object], new: dict[Any, object], key: object) -> Iterator[str]:
+def _diff_item(
+    location: str, old: dict[Any, object], new: dict[Any, object], key: object
+) -> Iterator[str]:
     if key not in old:
-        yield f"{place}: nothing -> {short(new[key], 50)}"
+        yield f"{location}: nothing -> {short(new[key], 50)}"
     elif key not in new:
-        yield f"{place}: {short(old[key], 50)} -> nothing"
+        yield f"{location}: {short(old[key], 50)} -> nothing"
     else:
-        yield from _walk(place, old[key], new[key])
+        yield from _diff(location, old[key], new[key])
 
 
 # ------------------------------------------------------------------ the table
@@ -299,41 +319,41 @@ def render(divergence: Divergence) -> list[str]:
     """Return the lines to display: the explanation, the differing values, and the table around the divergence."""
     if not divergence.rows:
         return [divergence.words]
-    first = max(0, divergence.at - AROUND)
-    shown = divergence.rows[first : divergence.at + AROUND + 1]
+    first = max(0, divergence.at - CONTEXT_ROWS)
+    shown = divergence.rows[first : divergence.at + CONTEXT_ROWS + 1]
     cells = [("#", "recorded", "  replayed now", "line")]
-    cells += [_cells(row, divergence.ended) for row in shown]
+    cells += [_columns(row, divergence.ended) for row in shown]
     widths = [max(len(row[n]) for row in cells) for n in range(3)]
     lines = [divergence.words, *(f"  {one}" for one in divergence.differences), ""]
     if first:
-        lines.append(f"  {_counted(first)} before")
-    for index, (number, old, new, place) in enumerate(cells):
+        lines.append(f"  {_steps_text(first)} before")
+    for index, (number, old, new, location) in enumerate(cells):
         here = "> " if index == divergence.at - first + 1 else "  "
         text = f"{here}{number.rjust(widths[0])}  {old.ljust(widths[1])}  {new.ljust(widths[2])}"
-        lines.append(f"{text}  {place}".rstrip())
+        lines.append(f"{text}  {location}".rstrip())
     hidden = len(divergence.rows) - first - len(shown)
     if hidden > 0:
-        lines.append(f"  {_counted(hidden)} more")
+        lines.append(f"  {_steps_text(hidden)} more")
     return lines
 
 
-def _cells(row: Row, ended: bool) -> tuple[str, str, str, str]:
+def _columns(row: Row, ended: bool) -> tuple[str, str, str, str]:
     old, new = row.recorded, row.yielded
-    number, text = ("", "") if old is None else (str(old.position), _fit(old.text))
+    number, text = ("", "") if old is None else (str(old.position), _shorten(old.text))
     if new is None:
         return number, text, "! gone" if ended else "", ""
-    mark = "= same" if row.same else f"! {_fit(new.text)}"
-    return number, text, mark, _place(new.line)
+    mark = "= same" if row.same else f"! {_shorten(new.text)}"
+    return number, text, mark, _location(new.line)
 
 
-def _counted(steps: int) -> str:
+def _steps_text(steps: int) -> str:
     return f"{steps} step" if steps == 1 else f"{steps} steps"
 
 
-def _fit(text: str) -> str:
+def _shorten(text: str) -> str:
     return text if len(text) <= TEXT_COLUMNS else f"{text[: TEXT_COLUMNS - 3]}..."
 
 
-def _place(line: str) -> str:
+def _location(line: str) -> str:
     path, _, number = line.rpartition(":")
     return f"{PurePath(path).name}:{number}" if number.isdecimal() else ""

@@ -96,10 +96,10 @@ def failure_of(error: BaseException, declared: Declared = None, rules: Rules = E
     else:
         name, message = type(error).__name__, message_of(error)
     name, message = _storable(name, 200), _storable(message, MESSAGE_MAX)
-    details, unfit = _stored_fields(_fields(error, declared), rules)
-    if unfit:
-        left_out = _storable(f" ({'; '.join(unfit)})", 500)
-        message = message[: MESSAGE_MAX - len(left_out)] + left_out
+    details, problems = _stored_fields(_fields(error, declared), rules)
+    if problems:
+        suffix = _storable(f" ({'; '.join(problems)})", 500)
+        message = message[: MESSAGE_MAX - len(suffix)] + suffix
     return [name, message, details]
 
 
@@ -108,10 +108,10 @@ def recorded(error: BaseException, *, explained: bool = True) -> Failure:
 
     Classes and traceback need format 3, so they are included only if ``explained`` is set.
     """
-    return _passed_on(error, CURRENT if explained else EARLIER)
+    return _propagated(error, CURRENT if explained else EARLIER)
 
 
-def _passed_on(error: BaseException, rules: Rules) -> Failure:
+def _propagated(error: BaseException, rules: Rules) -> Failure:
     failure = failure_of(error, None, rules)
     if not isinstance(error, WorkflowFailed):
         return failure
@@ -125,9 +125,9 @@ def ended_by(error: BaseException, rules: Rules) -> Failure:
 
     A replay compares such an end by its name only, so line numbers may change.
     """
-    passed_on = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
-    if passed_on or not rules.explains_failures or isinstance(error, Cancelled):
-        return _passed_on(error, rules)
+    is_propagated = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
+    if is_propagated or not rules.explains_failures or isinstance(error, Cancelled):
+        return _propagated(error, rules)
     where = _storable(error.where, WHERE_MAX) if isinstance(error, WorkflowFailed) else ""
     return _with_origin(failure_of(error, None, rules), where, _classes(error), traceback_of(error))
 
@@ -152,10 +152,10 @@ def raised(
 
 def _with_origin(failure: Failure, where: str, classes: Sequence[str], traceback: str) -> Failure:
     if classes or traceback:
-        whole: Failure = [*failure, where, {"classes": [*classes], "traceback": traceback}]
+        extended: Failure = [*failure, where, {"classes": [*classes], "traceback": traceback}]
         with suppress(InvalidInput, LimitExceeded):
-            pack_value(whole)
-            return whole
+            pack_value(extended)
+            return extended
     return [*failure, where] if where else failure
 
 
@@ -196,7 +196,7 @@ def _annotated(kind: type) -> list[str]:
 def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Value], list[str]]:
     """Return the fields that can be stored, and a message for each field that cannot."""
     plain: dict[str, Any] = {}
-    sizes, unfit = {}, []
+    sizes, problems = {}, []
     for name, value in fields.items():
         try:
             stored = rules.values.data(value)
@@ -205,15 +205,15 @@ def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Valu
             sizes[str(name)] = len(pack_value([field]))
             plain |= field
         except Exception as error:
-            unfit.append(f"field `{name}` is left out: {message_of(error)}")
+            problems.append(f"field `{name}` is left out: {message_of(error)}")
     size = sum(sizes.values())
     for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
         if size <= FIELDS_BYTES_MAX:
             break
         size -= sizes[name]
         plain.pop(name, None)
-        unfit.append(f"field `{name}` is left out: it is too large")
-    return plain, unfit
+        problems.append(f"field `{name}` is left out: it is too large")
+    return plain, problems
 
 
 def _storable(text: str, length_max: int) -> str:
@@ -236,8 +236,8 @@ def as_error(failure: Value, attempts: int = 0) -> WorkflowFailed:
         case [str(name), str(message), dict(details), str(where)]:
             return WorkflowFailed(name, message, details, attempts=attempts, where=where)
         case [str(name), str(message), dict(details), str(where), dict(origin)]:
-            known: dict[str, Any] = {key: origin[key] for key in ("classes", "traceback")}
-            return WorkflowFailed(name, message, details, attempts=attempts, where=where, **known)
+            extra: dict[str, Any] = {key: origin[key] for key in ("classes", "traceback")}
+            return WorkflowFailed(name, message, details, attempts=attempts, where=where, **extra)
         case _:
             pass
     raise CorruptionError(f"this is no stored failure: {failure!r:.80}")

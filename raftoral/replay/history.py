@@ -402,7 +402,7 @@ _TAGS: Final[dict[type[Event], str]] = {
 _KINDS: Final = {tag: cast("Callable[..., Event]", kind) for kind, tag in _TAGS.items()}
 _FIELDS: Final = {tag: kind._fields for kind, tag in _TAGS.items()}
 _HEADS: Final = {kind: pack(tag) for kind, tag in _TAGS.items()}
-_PERHAPS_BESIDE: Final = (_HEADS[HeartbeatNoted], _HEADS[AttemptFailed])
+_MAY_BE_BESIDE: Final = (_HEADS[HeartbeatNoted], _HEADS[AttemptFailed])
 _NAMES: Final = {kind: ("kind", *kind._fields) for kind in _TAGS}
 
 
@@ -447,7 +447,7 @@ def split_result(data: bytes) -> tuple[str, bytes, bytes, int] | None:
     return (path, call, bytes(value), attempts) if ok and pack_record(fields) == data else None
 
 
-def named(event: Event) -> str:
+def feature_name(event: Event) -> str:
     """Return the name of an event's class in `raftoral.formats.NEEDS`."""
     return f"event:{_TAGS[type(event)]}"
 
@@ -505,7 +505,7 @@ def is_beside(data: bytes) -> bool:
     These are heartbeats, and a step's failures after the tenth whose number is not a power of two. This lets a
     step be attempted ten thousand times. A failure that names parts to repeat is always stored in the history.
     """
-    if not data.startswith(_PERHAPS_BESIDE, 1):
+    if not data.startswith(_MAY_BE_BESIDE, 1):
         return False
     if is_kind(data, HeartbeatNoted):
         return True
@@ -537,9 +537,9 @@ def _event(fields: Any, data: bytes) -> Event:
         raise CorruptionError(f"these bytes hold no event: {data[:40]!r}") from None
 
 
-_TAKEN_MAX: Final = 256
-_TAKEN_BYTES_MAX: Final = 1_024
-_taken: Final[dict[bytes, Event]] = {}
+_DECODED_MAX: Final = 256
+_DECODED_BYTES_MAX: Final = 1_024
+_decoded: Final[dict[bytes, Event]] = {}
 """A cache of the activity results that `take` decoded for a state machine, which does not keep them.
 
 The owner replays each event right afterwards. The replay pops the entry, so no two replays share an object.
@@ -548,7 +548,7 @@ The owner replays each event right afterwards. The replay pops the entry, so no 
 
 def decode_for_replay(data: bytes) -> Event:
     """Like `decode`, but skip the value of a `Remembered`, which only an attempt needs."""
-    if len(data) <= _TAKEN_BYTES_MAX and (event := _taken.pop(data, None)) is not None:
+    if len(data) <= _DECODED_BYTES_MAX and (event := _decoded.pop(data, None)) is not None:
         return event
     if data.startswith(_HEADS[Remembered], 1):
         _, path, part, failures = unpack_first(data, 4)
@@ -595,10 +595,10 @@ def take(data: bytes) -> Event:
     if (parts := split_result(data)) is not None:
         path, call, value, attempts = parts
         result = ActivityEnded(path, call, True, unpack(value, VALUE_DEPTH_MAX), attempts)
-        if len(data) <= _TAKEN_BYTES_MAX and not isinstance(result.value, Sealed):
-            if len(_taken) >= _TAKEN_MAX:
-                _taken.clear()
-            _taken[data] = result
+        if len(data) <= _DECODED_BYTES_MAX and not isinstance(result.value, Sealed):
+            if len(_decoded) >= _DECODED_MAX:
+                _decoded.clear()
+            _decoded[data] = result
         return result
     fields: Any = unpack(data)
     tag = fields[0] if isinstance(fields, list) and fields else None
@@ -613,21 +613,21 @@ def take(data: bytes) -> Event:
 
 def check(event: Event) -> None:
     """Raise `CorruptionError` if an event's fields are invalid."""
-    if not _fits(event) and not _fits_sealed(event):
+    if not _is_valid(event) and not _is_valid_encrypted(event):
         raise CorruptionError(
             f"the fields of this {type(event).__name__} are not what they must be"
         )
 
 
-def _fits_sealed(event: Event) -> bool:
+def _is_valid_encrypted(event: Event) -> bool:
     if isinstance(event, Logged) and sealed_in(event.text):
-        return _fits(event._replace(text=""))
+        return _is_valid(event._replace(text=""))
     if isinstance(event, ChildRequested | ContinuedAsNew) and sealed_in(event.input):
-        return _fits(event._replace(input=[]))
+        return _is_valid(event._replace(input=[]))
     return False
 
 
-def _fits(event: Event) -> bool:
+def _is_valid(event: Event) -> bool:
     match event:
         case RunEnded("completed", _):
             return True

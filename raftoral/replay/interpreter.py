@@ -141,25 +141,25 @@ class Replay(Scheduler):
         self.pauses: list[Position] = []
         """The positions at which the run was paused and resumed, alternating."""
         for data in filter(is_child, known):
-            asked = decode(data)
-            assert isinstance(asked, ChildRequested)
-            self._children[asked.path] = asked.id
+            request = decode(data)
+            assert isinstance(request, ChildRequested)
+            self._children[request.path] = request.id
 
     # -------------------------------------------------------------- inspection
     @property
     def position(self) -> Position:
         """The number of history events fed so far."""
-        return self._ahead.position
+        return self._pending.position
 
     @property
     def outbox(self) -> list[bytes]:
         """The events that the code has yielded and the history lacks, oldest first."""
-        return self._ahead.events()
+        return self._pending.events()
 
     @property
     def yielded(self) -> int:
         """The number of events in `outbox`."""
-        return len(self._ahead.entries)
+        return len(self._pending.entries)
 
     @property
     def waiting(self) -> Wait | None:
@@ -169,11 +169,11 @@ class Replay(Scheduler):
     @property
     def oldest_yielded(self) -> tuple[bytes, str] | None:
         """The first event in `outbox`, and the source line that yielded it."""
-        return self._ahead.oldest(None)
+        return self._pending.oldest(None)
 
     def repeats(self, recorded: bytes) -> bool:
         """Return whether the first event in `outbox` matches a recorded event."""
-        return self._ahead.repeats(None, recorded, self.rules)
+        return self._pending.repeats(None, recorded, self.rules)
 
     def line_of(self, path: str) -> str:
         """Return the ``file:line`` of the branch that waits at ``path``; "" if unknown."""
@@ -189,19 +189,19 @@ class Replay(Scheduler):
 
         The call is empty for a step whose outcome is unknown.
         """
-        found, seen = {}, set[int]()
+        calls, seen = {}, set[int]()
         for branch in {*self._owners.values()}:
             undo = branch.scopes.undo
             while undo is not None and id(undo) not in seen:
                 seen.add(id(undo))
                 for step in undo.entries:
-                    found[step.path] = (
+                    calls[step.path] = (
                         call_bytes(step.compensation, self.rules)
                         if isinstance(step.compensation, Compute)
                         else b""
                     )
                 undo = undo.outer
-        return found
+        return calls
 
     # -------------------------------------------------------------- committed events
     def feed(self, data: bytes) -> None:
@@ -215,7 +215,7 @@ class Replay(Scheduler):
         then unusable, and the caller must close it.
         """
         # While recorded events remain, `stream` lets each yielded event be compared as soon as it is yielded.
-        for data in history if self._lockstep else self._ahead.stream(history):
+        for data in history if self._lockstep else self._pending.stream(history):
             event = decode_for_replay(data)
             self._handlers[type(event)](self, event, data)
 
@@ -223,27 +223,27 @@ class Replay(Scheduler):
         """Match a recorded event against the oldest unconfirmed event of the branch that owns its path."""
         path: str = getattr(event, "path", "")
         branch = self._owners.get(path) if path else self.root
-        if branch is None or not self._ahead.confirm(branch, data, self.rules):
+        if branch is None or not self._pending.confirm(branch, data, self.rules):
             raise self._divergence(event, branch)
         if isinstance(event, CellSet):
             self.committed[path] = data
         if branch.held is not None and not branch.outbox:
-            self._unhold(branch)
+            self._release(branch)
 
     def _on_ended(self, event: RunEnded, data: bytes) -> None:
         if event.status != "terminated":
             self._on_yielded(event, data)
             return
         # The group ended the run, so the code yielded no matching event.
-        self._ahead.passed(data)
-        self._ahead.clear()
-        self._over()
+        self._pending.advance_past(data)
+        self._pending.clear()
+        self._mark_ended()
 
     def _on_started(self, event: RunStarted, data: bytes) -> None:
         if self.started is not None:
             raise self._divergence(event, self.root)
         self.started, self.rules = event, rules_of(event.rules)
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         try:
             self.body = self._begin_body(event)
         except Unreadable as error:
@@ -255,66 +255,66 @@ class Replay(Scheduler):
             self.rules = for_language(self.rules)
         self.root.generator = self.body.generator
         self._resume(self.root, None)
-        self._pump()
+        self._run_ready()
 
     def _on_cancel(self, event: CancelRequested, data: bytes) -> None:
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         self.run_ahead()
         if self.restarting and not (self.root.cancelling or self.root.scopes.shield):
             self._cancel_restart(event.reason)
         else:
             self._cancel(self.root, event.reason)
-        self._pump()
+        self._run_ready()
 
     def _on_full(self, _event: HistoryFull, data: bytes) -> None:
         """Raise ``HistoryTooLong`` in the code where it waits, unless it has finished."""
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         self.run_ahead()
         if not self.ended:
             self._cancel(self.root, HISTORY_TOO_LONG, as_error(too_long()))
-            self._pump()
+            self._run_ready()
 
     def _on_skipped(self, event: StepSkipped, data: bytes) -> None:
         """Continue as if a step had been compensated."""
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         self.run_ahead()
         path = event.path.removeprefix(UNDO)
         self._skipped.add(path)
-        undoing = self._undoing.get(path)
-        if undoing is None:
+        compensation = self._compensating.get(path)
+        if compensation is None:
             return
-        if isinstance(undoing.blocked, ComputeWait):
-            self._drop(undoing.blocked.path)
-            self._dropped.add(undoing.blocked.path)
-        self.bugs.pop(undoing, None)
-        _close_branch(undoing)
-        self._finish(undoing, None, None)
-        self._pump()
+        if isinstance(compensation.blocked, ComputeWait):
+            self._drop(compensation.blocked.path)
+            self._abandoned.add(compensation.blocked.path)
+        self.bugs.pop(compensation, None)
+        _close_branch(compensation)
+        self._finish(compensation, None, None)
+        self._run_ready()
 
-    def _on_undo_retried(self, event: CompensationsRetried, data: bytes) -> None:
+    def _on_compensations_retried(self, event: CompensationsRetried, data: bytes) -> None:
         """Restart the compensations that had failed when the code ended."""
         self.run_ahead()
-        if not (self.ended and self._not_undone):
+        if not (self.ended and self._failed_compensations):
             raise self._divergence(event, self.root)
-        self._ahead.passed(data)
-        self._not_over()
-        for path, step in self._not_undone.items():
+        self._pending.advance_past(data)
+        self._withdraw_end()
+        for path, step in self._failed_compensations.items():
             self._paths -= {f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}"}
-            self._begin_undoing(self.root, step)
-        self._not_undone = {}
-        self._last = partial(self._finish, self.root, *self._ended_with)
-        self._pump()
+            self._start_compensation(self.root, step)
+        self._failed_compensations = {}
+        self._deferred_end = partial(self._finish, self.root, *self._ended_with)
+        self._run_ready()
 
     def _on_renewed(self, _event: LimitsRenewed, data: bytes) -> None:
         """Clear the due times of time limits, so that the owner restarts their timers. Plain sleeps are unaffected."""
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         steps_in = Counter(path.rpartition("/")[0] for path in self._paths)
         for path, wait in self.waits.items():
             if isinstance(wait, TimerWait):
                 # A sleep that starts a branch of a race is the time limit of the other branches.
                 branch = self._owners[path]
                 is_first = path.rpartition("/")[0] == branch.path and steps_in[branch.path] == 1
-                if not (isinstance(wait.effect, Sleep) and _loses(branch) and is_first):
+                if not (isinstance(wait.effect, Sleep) and _is_in_race(branch) and is_first):
                     continue
             elif not isinstance(wait, ComputeWait | SignalWait):
                 continue
@@ -323,17 +323,17 @@ class Replay(Scheduler):
 
     def _on_pause(self, event: Event, data: bytes) -> None:
         # A pause restrains only the owner; the code does not notice it.
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         if isinstance(event, Resumed) == len(self.pauses) % 2:
             self.pauses.append(Position(self.position - 1))
 
     def _on_arrival(self, event: ChildEnded | CallbackEnded, data: bytes) -> None:
         """Resume the branches that wait for a child that has ended or a callback that was completed."""
         path = event.path
-        self._ahead.passed(data)
-        if path in self._dropped:
+        self._pending.advance_past(data)
+        if path in self._abandoned:
             return
-        if self._left.pop(path, None) is not None and self.ended:
+        if self._open_at_end.pop(path, None) is not None and self.ended:
             self._arrived[path] = event  # The code has finished, but its end is not settled yet.
             return
         wait = self.waits.get(path)
@@ -344,7 +344,7 @@ class Replay(Scheduler):
         self._arrived[path] = event
         if isinstance(wait, CallbackWait):
             # A callback can have any number of waiting branches, including none.
-            callers, kind = self._callers.pop(path, {}), wait.kind
+            callers, kind = self._callback_waiters.pop(path, {}), wait.kind
         else:
             callers, kind = (
                 {self._owners[path]: None},
@@ -354,56 +354,58 @@ class Replay(Scheduler):
             if branch.blocked is not wait:
                 continue
             if event.ok:
-                self._answer(branch, event, kind)
+                self._resume_with_value(branch, event, kind)
             else:
                 self._throw(branch, thrown(event.value))
-        self._pump()
+        self._run_ready()
 
     def _on_attempt(self, event: AttemptFailed | HeartbeatNoted, data: bytes) -> None:
         """Record an attempt's progress. Events stored outside the history do not advance the position."""
         if not is_beside(data):
             self._on_answer(event, data)
         elif isinstance(wait := self.waits.get(event.path), ComputeWait):
-            self._only_noted(event, wait)
+            self._apply_progress(event, wait)
             self.changed[event.path] = None
 
     def _on_answer(self, event: Any, data: bytes) -> None:
         """Check an answer against the wait at its path, and pass it to the waiting branch."""
         path = event.path
         wait = self.waits.get(path)
-        if wait is None and path in self._dropped:
-            self._ahead.passed(data)  # The step was in flight when its branch was cancelled.
+        if wait is None and path in self._abandoned:
+            self._pending.advance_past(
+                data
+            )  # The step was in flight when its branch was cancelled.
             return
         branch = self._owners.get(path)
         if wait is None or branch is None or branch.outbox:
             raise self._divergence(event, branch)
-        if not self._fits(event, wait):
+        if not self._matches_wait(event, wait):
             raise self._divergence(event, branch)
-        self._ahead.passed(data)
+        self._pending.advance_past(data)
         if branch.caller is not None:
             self.run_ahead()  # A compensation runs concurrently with its caller, so treat it like an arrival.
-        if type(event) is not ActivityEnded and self._only_noted(event, wait):
+        if type(event) is not ActivityEnded and self._apply_progress(event, wait):
             self.changed[path] = None
             if isinstance(event, AttemptFailed) and event.attempt - event.lost >= PATIENCE:
-                self._lose_patience(branch)
+                self._unblock_older_compensations(branch)
             return
         self._drop(path)
         if type(wait) is ComputeWait and type(event) is ActivityEnded:
-            self._computed(branch, wait, event)
+            self._deliver_activity_end(branch, wait, event)
         else:
-            self._hand_on(branch, event, wait)
-        self._pump()
+            self._deliver(branch, event, wait)
+        self._run_ready()
 
-    def _lose_patience(self, branch: Branch) -> None:
+    def _unblock_older_compensations(self, branch: Branch) -> None:
         """Resume the caller that waits for this failing compensation, so that older compensations can start."""
         caller = branch.caller
         if not self.rules.compensates_concurrently:
             return
         if caller is not None and caller.blocked is branch.takes_back:
             self._resume(caller, None)
-            self._pump()
+            self._run_ready()
 
-    def _fits(self, event: Any, wait: Wait) -> bool:
+    def _matches_wait(self, event: Any, wait: Wait) -> bool:
         """Return whether an answer matches the wait."""
         if type(event) is ActivityEnded and type(wait) is ComputeWait:
             call = event.call
@@ -424,7 +426,7 @@ class Replay(Scheduler):
             case _:
                 return False
 
-    def _only_noted(self, event: Any, wait: Wait) -> bool:
+    def _apply_progress(self, event: Any, wait: Wait) -> bool:
         """Apply an event that updates a wait without resolving it; return False for any other event."""
         match event, wait:
             case AttemptFailed(), ComputeWait():
@@ -455,10 +457,10 @@ class Replay(Scheduler):
                 return False
         return True
 
-    def _hand_on(self, branch: Branch, event: Any, wait: Wait) -> None:
+    def _deliver(self, branch: Branch, event: Any, wait: Wait) -> None:
         match event, wait:
             case SignalReceived() | UpdateAnswered(), SignalWait() | UpdateWait():
-                self._answer(branch, event, wait.effect.kind)
+                self._resume_with_value(branch, event, wait.effect.kind)
             case ValueRecorded(_, "now", int(at)), _:
                 self._resume(branch, instant_of(at))
             case ValueRecorded(), _:
@@ -470,14 +472,16 @@ class Replay(Scheduler):
             case _:
                 self._resume(branch, None)
 
-    def _computed(self, branch: Branch, wait: ComputeWait, event: ActivityEnded) -> None:
-        undo, doubts = wait.effect.options.undo, self.rules.compensates_in_doubt
+    def _deliver_activity_end(
+        self, branch: Branch, wait: ComputeWait, event: ActivityEnded
+    ) -> None:
+        undo, compensates_in_doubt = wait.effect.options.undo, self.rules.compensates_in_doubt
         if not event.ok:
             failure = thrown(event.value, event.attempts)
-            unsure = doubts and undo is not None and outcome_unknown(event.value)
+            unsure = compensates_in_doubt and undo is not None and outcome_unknown(event.value)
             if unsure and branch.scopes.undo is not None:
                 branch.scopes.undo.add(event.path, Doubt(wait.effect, failure))
-                self._doubted[event.path] = wait.parts
+                self._parts_in_doubt[event.path] = wait.parts
             stopped = wait.cancelling and (unsure or failure.name == "Cancelled")
             if stopped and branch.cancel_due is not None:
                 due, branch.cancel_due = branch.cancel_due, None
@@ -503,7 +507,12 @@ class Replay(Scheduler):
             except Exception as error:
                 self._throw(branch, error)
                 return
-        if doubts and wait.cancelling and branch.cancel_due is not None and _loses(branch):
+        if (
+            compensates_in_doubt
+            and wait.cancelling
+            and branch.cancel_due is not None
+            and _is_in_race(branch)
+        ):
             # The branch lost a race, so compensate this step even if the branch yields nothing more.
             due, branch.cancel_due = branch.cancel_due, None
             self._throw(branch, due)
@@ -515,14 +524,14 @@ class Replay(Scheduler):
         """Return the error for a history that has ``event`` where the code yields something else."""
         if branch is not None and branch.generator is None:
             branch = None
-        ahead = self._ahead.oldest(branch) or self._ahead.oldest(None)
-        if ahead is not None:
-            yielded, line = describe(decode(ahead[0])), ahead[1]
+        pending = self._pending.oldest(branch) or self._pending.oldest(None)
+        if pending is not None:
+            yielded, line = describe(decode(pending[0])), pending[1]
         else:
-            yielded, line = self._asks(branch), self.where(branch)
+            yielded, line = self._describe_wait(branch), self.where(branch)
         return NonDeterminismError(self.run_id, self.position, describe(event), yielded, line)
 
-    def _asks(self, branch: Branch | None) -> str:
+    def _describe_wait(self, branch: Branch | None) -> str:
         blocked = None if branch is None else branch.blocked
         wait = blocked if isinstance(blocked, Wait) else self.waiting
         if wait is not None:
@@ -537,7 +546,7 @@ class Replay(Scheduler):
         if self.body is None:
             return
         self.body = None
-        branches = [self.root, *self._undoing.values()]
+        branches = [self.root, *self._compensating.values()]
         for branch in branches:  # The list grows during iteration; inner branches are closed first.
             if branch.join is None or not branch.ended:
                 branches += getattr(branch.blocked, "branches", {}).values()
@@ -569,7 +578,7 @@ class Replay(Scheduler):
         RunStarted: _on_started,
         CancelRequested: _on_cancel,
         StepSkipped: _on_skipped,
-        CompensationsRetried: _on_undo_retried,
+        CompensationsRetried: _on_compensations_retried,
         HistoryFull: _on_full,
         LimitsRenewed: _on_renewed,
         ContinuedAsNew: _on_yielded,
@@ -577,7 +586,7 @@ class Replay(Scheduler):
     }
 
 
-def _loses(branch: Branch) -> bool:
+def _is_in_race(branch: Branch) -> bool:
     """Return whether a branch belongs to a race."""
     return branch.join is not None and branch.join.plan.mode == RACE
 

@@ -94,8 +94,21 @@ class Join:
     """A running group of branches, on which its parent branch is blocked."""
 
     __slots__ = (
-        "begun", "branches", "closed", "done", "error", "merges", "order", "outcomes", "parent", "path", "plan",
-        "reason", "running", "stopping", "undo_error",
+        "branches",
+        "closed",
+        "compensation_error",
+        "done",
+        "error",
+        "merges",
+        "order",
+        "outcomes",
+        "parent",
+        "path",
+        "plan",
+        "reason",
+        "running",
+        "started",
+        "stopping",
     )  # fmt: skip
 
     def __init__(self, plan: Plan, path: str, parent: Branch, *, merges: bool = True) -> None:
@@ -107,14 +120,14 @@ class Join:
         self.branches: dict[int, Branch] = {}
         self.outcomes: dict[int, Outcome[Any]] = {}
         self.order: list[int] = []
-        self.begun = 0
+        self.started = 0
         self.running = 0
         self.done = 0
         self.stopping = False
         self.closed = False
         self.reason = EVERY
         self.error: BaseException | None = None
-        self.undo_error: BaseException | None = None
+        self.compensation_error: BaseException | None = None
 
     @property
     def size(self) -> int:
@@ -122,25 +135,27 @@ class Join:
         return len(self.plan.makers)
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Return whether every branch that will ever start has ended."""
-        return not self.running and (self.stopping or self.begun == self.size)
+        return not self.running and (self.stopping or self.started == self.size)
 
-    def may_begin(self) -> bool:
+    def may_start(self) -> bool:
         """Return whether another branch can start now."""
         limit = self.plan.limit
         return (
-            not self.stopping and self.begun < self.size and (limit is None or self.running < limit)
+            not self.stopping
+            and self.started < self.size
+            and (limit is None or self.running < limit)
         )
 
     def name_of(self, index: int) -> str:
         """Return a branch's label: its name, its index, or the key of its item."""
         return self.plan.segments[index].strip("[]")
 
-    def begin(self, branch: Branch) -> None:
+    def start(self, branch: Branch) -> None:
         """Record that a branch has started."""
         self.branches[branch.index] = branch
-        self.begun += 1
+        self.started += 1
         self.running += 1
 
     def ended(self, branch: Branch, value: Any, error: BaseException | None) -> bool:
@@ -155,13 +170,17 @@ class Join:
         self.outcomes[index] = Outcome(index, self.name_of(index), status, value, error)
         self.done += status == DONE
         if self.stopping:
-            if error is not None and _undo_failed(error) and (self.merges or not self.undo_error):
-                self.undo_error = not_undone(error, self.undo_error)
+            if (
+                error is not None
+                and _is_compensation_failure(error)
+                and (self.merges or not self.compensation_error)
+            ):
+                self.compensation_error = not_undone(error, self.compensation_error)
             return False
-        self.stopping = self._decides(status, error)
+        self.stopping = self._ends_group(status, error)
         return self.stopping
 
-    def _decides(self, status: str, error: BaseException | None) -> bool:
+    def _ends_group(self, status: str, error: BaseException | None) -> bool:
         """Return whether a branch that ended with ``status`` ends the whole group."""
         plan = self.plan
         if plan.mode == RACE:
@@ -174,8 +193,8 @@ class Join:
         if plan.enough is not None and self.done >= plan.enough:
             self.reason = ENOUGH
             return True
-        beyond = plan.failures is not None and failed > plan.failures
-        if beyond or (plan.percent is not None and failed * 100 > plan.percent * self.size):
+        too_many = plan.failures is not None and failed > plan.failures
+        if too_many or (plan.percent is not None and failed * 100 > plan.percent * self.size):
             self.reason = TOO_MANY
             return True
         return False
@@ -189,10 +208,10 @@ class Join:
         plan = self.plan
         error = self.error
         if cancelled is not None:
-            hidden = self.merges and _undo_failed(error)
+            hidden = self.merges and _is_compensation_failure(error)
             error = not_undone(error, cancelled) if error is not None and hidden else cancelled
-        if self.undo_error is not None:
-            error = not_undone(self.undo_error, error)
+        if self.compensation_error is not None:
+            error = not_undone(self.compensation_error, error)
         if error is not None:
             raise error
         if plan.mode == RACE:
@@ -206,10 +225,10 @@ class Join:
         return values if plan.listed else tuple(values)
 
     def _outcome(self, index: int) -> Outcome[Any]:
-        known = self.outcomes.get(index)
-        return known or Outcome(index, self.name_of(index), NOT_BEGUN)
+        outcome = self.outcomes.get(index)
+        return outcome or Outcome(index, self.name_of(index), NOT_BEGUN)
 
 
-def _undo_failed(error: BaseException | None) -> bool:
+def _is_compensation_failure(error: BaseException | None) -> bool:
     """Return whether an error reports a failed compensation."""
     return isinstance(error, WorkflowFailed) and error.name == "CompensationFailed"

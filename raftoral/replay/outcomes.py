@@ -32,36 +32,38 @@ _ERRORS_MAX: Final = 1_000
 def outcome_of(error: BaseException) -> str:
     """Return `UNKNOWN`, `UNREACHED` or `FAILED` for an exception, with its causes and group members."""
     verdicts, seen = set[str](), set[int]()
-    waiting = [(error, False)]
-    while waiting and len(seen) < _ERRORS_MAX:
-        each, connecting = waiting.pop()
+    stack = [(error, False)]
+    while stack and len(seen) < _ERRORS_MAX:
+        each, connecting = stack.pop()
         if id(each) in seen:
             continue
         seen.add(id(each))
         try:
-            stated = _stated(each)
-            verdict = stated or _judged(each, connecting=connecting)
-            inner = [] if stated else [*_inner(each)]
+            declared = _declared_outcome(each)
+            verdict = declared or _classify(each, connecting=connecting)
+            inner = [] if declared else [*_related_errors(each)]
         except Exception:  # noqa: S112  Skip an exception whose attributes raise.
             continue
         if verdict == UNKNOWN:
             return UNKNOWN
         verdicts.add(verdict)
-        waiting += [(one, connecting or verdict == UNREACHED) for one in inner]
-    if waiting:
+        stack += [(one, connecting or verdict == UNREACHED) for one in inner]
+    if stack:
         return UNKNOWN
     return UNREACHED if UNREACHED in verdicts else FAILED
 
 
-def _stated(error: BaseException) -> str:
+def _declared_outcome(error: BaseException) -> str:
     """Return the outcome that an exception declares explicitly; empty if it declares none."""
     details = getattr(error, "details", None)
-    stated = details.get("outcome") if isinstance(details, dict) else None
-    stated = stated or getattr(error, "outcome", None)
-    return stated if isinstance(stated, str) and stated in (UNKNOWN, UNREACHED, FAILED) else ""
+    declared = details.get("outcome") if isinstance(details, dict) else None
+    declared = declared or getattr(error, "outcome", None)
+    return (
+        declared if isinstance(declared, str) and declared in (UNKNOWN, UNREACHED, FAILED) else ""
+    )
 
 
-def _inner(error: BaseException) -> Iterator[BaseException]:
+def _related_errors(error: BaseException) -> Iterator[BaseException]:
     """Yield the errors that a traceback would show with this one, and those that it wraps."""
     context = None if error.__suppress_context__ else error.__context__
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
@@ -70,7 +72,7 @@ def _inner(error: BaseException) -> Iterator[BaseException]:
             yield each
 
 
-def _judged(error: BaseException, *, connecting: bool) -> str:
+def _classify(error: BaseException, *, connecting: bool) -> str:
     """Return the verdict for an exception's nearest known class; empty if there is none.
 
     ``connecting`` means that the exception is wrapped in a failure to connect. A socket's timeout or reset is
@@ -113,7 +115,7 @@ def _os(error: OSError) -> str:
     return UNREACHED if error.errno in no_route or "Connect call failed" in str(error) else ""
 
 
-def _unless(connecting: str) -> Callable[[Any], str]:
+def _by_message(connecting: str) -> Callable[[Any], str]:
     """Return a rule for a class that covers both cases: `UNREACHED` if the message matches, else `UNKNOWN`."""
     return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
 
@@ -121,7 +123,7 @@ def _unless(connecting: str) -> Callable[[Any], str]:
 def _grpc(error: Any) -> str:
     code, details = error.code().name, error.details() or ""
     if code == "UNAVAILABLE":
-        return _unless("failed to connect|resol(ution|ving)|lookup failed")(details)
+        return _by_message("failed to connect|resol(ution|ving)|lookup failed")(details)
     lost = code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details
     return UNKNOWN if lost else UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
 
@@ -129,7 +131,7 @@ def _grpc(error: Any) -> str:
 def _postgres(error: Any) -> str:
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if state is None:
-        return _unless(
+        return _by_message(
             "connection failed|connection is (bad|closed)|connection to server (at|on)|could not connect"
             "|could not translate|failed to resolve"
         )(error)
@@ -143,9 +145,9 @@ def _mysql(error: Any) -> str:
     return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
 
 
-def _rules(unknown: str = "", unreached: str = "", **judged: Callable[[Any], str]) -> Any:
+def _rules(unknown: str = "", unreached: str = "", **classifiers: Callable[[Any], str]) -> Any:
     listed = dict.fromkeys(unknown.split(), UNKNOWN) | dict.fromkeys(unreached.split(), UNREACHED)
-    return {**listed, **judged}
+    return {**listed, **classifiers}
 
 
 _HTTPX: Final = _rules(
@@ -207,8 +209,8 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
     "pymysql": _rules(OperationalError=_mysql),
     "redis": _rules(
         unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
-        ConnectionError=_unless("connecting to|No connection available"),
-        TimeoutError=_unless("connecting to"),
+        ConnectionError=_by_message("connecting to|No connection available"),
+        TimeoutError=_by_message("connecting to"),
     ),
     # Its ConnectionError wraps an error of urllib3, which decides the verdict.
     "requests": _rules(

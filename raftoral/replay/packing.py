@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 _CALL: Final = ("activity", "args", "kwargs")
-_WHOLE: Final = "="
+_FULL_DIGEST_PREFIX: Final = "="
 """The prefix of the digest that covers all fields of a call's objects. It is stored as a tag on the activity name."""
-_WHOLE_DIGITS: Final = 24
+_FULL_DIGEST_DIGITS: Final = 24
 _YIELDED_VALUES: Final[dict[type, str]] = {
     CellSet: "value",
     ChildRequested: "input",
@@ -68,21 +68,23 @@ def call_bytes(effect: Compute[Any], rules: Rules = CURRENT) -> bytes:
             return without_secrets(data)
     function = call.function
     floats = values.allows_floats(Any) or function is None or rules.hints.takes_float(function)
-    given, whole = values.arguments(call.args, dict(call.kwargs))
+    arguments, full = values.arguments(call.args, dict(call.kwargs))
     name = call.activity
-    if whole is None:
-        return _recorded(name, _packed_call(name, given, floats=floats))
-    data = _packed_call(name, given, floats=floats)
-    digest = sha256(_packed_call(name, whole, floats=floats, bytes_max=INT_MAX)).hexdigest()
-    _, *rest = cast("list[Value]", unpack_trusted(_recorded(name, data)))
-    return pack([tagged(_WHOLE + digest[:_WHOLE_DIGITS], name), *rest], floats=True)
+    if full is None:
+        return _call_or_digest(name, _packed_call(name, arguments, floats=floats))
+    data = _packed_call(name, arguments, floats=floats)
+    digest = sha256(_packed_call(name, full, floats=floats, bytes_max=INT_MAX)).hexdigest()
+    _, *rest = cast("list[Value]", unpack_trusted(_call_or_digest(name, data)))
+    return pack(
+        [tagged(_FULL_DIGEST_PREFIX + digest[:_FULL_DIGEST_DIGITS], name), *rest], floats=True
+    )
 
 
 def _packed_call(activity: str, arguments: Any, **options: Any) -> bytes:
     return without_secrets(pack([activity, *arguments], names=_CALL, **options))
 
 
-def _recorded(activity: str, data: bytes) -> bytes:
+def _call_or_digest(activity: str, data: bytes) -> bytes:
     if len(data) <= CALL_BYTES_MAX:
         return data
     return pack([activity, sha256(data).hexdigest(), len(data)])
@@ -92,15 +94,20 @@ def is_same_call(effect: Compute[Any], call: bytes, recorded: bytes, rules: Rule
     """Return whether ``call``, the `call_bytes` of ``effect``, matches ``recorded``, allowing safe model changes."""
     if call == recorded or bare(call) == bare(recorded):
         return True
-    (whole, size), (recorded_whole, recorded_size) = _summary(call), _summary(recorded)
-    if whole == recorded_whole:
+    (full, size), (recorded_full, recorded_size) = (
+        _digest_and_size(call),
+        _digest_and_size(recorded),
+    )
+    if full == recorded_full:
         return True
-    name, given = effect.call.activity, (effect.call.args, dict(effect.call.kwargs))
-    forms = rules.values.earlier_forms(*given, size - recorded_size)
-    return any(_recorded(name, _packed_call(name, each, floats=True)) == recorded for each in forms)
+    name, arguments = effect.call.activity, (effect.call.args, dict(effect.call.kwargs))
+    forms = rules.values.earlier_forms(*arguments, size - recorded_size)
+    return any(
+        _call_or_digest(name, _packed_call(name, each, floats=True)) == recorded for each in forms
+    )
 
 
-def _summary(call: bytes) -> tuple[str, int]:
+def _digest_and_size(call: bytes) -> tuple[str, int]:
     """Return a recorded call's digest over all fields, and its size before any replacement by a digest."""
     try:
         fields = unpack_trusted(call)
@@ -113,20 +120,22 @@ def _summary(call: bytes) -> tuple[str, int]:
             digest, size = sha256(call).hexdigest(), len(call)
         case _:
             return "", 0
-    return outer_tag(name).removeprefix(_WHOLE) or digest[:_WHOLE_DIGITS], size
+    return outer_tag(name).removeprefix(_FULL_DIGEST_PREFIX) or digest[:_FULL_DIGEST_DIGITS], size
 
 
 # ------------------------------------------------------------------ yielded events
 def is_same_event(yielded: bytes, recorded: bytes, source: object, rules: Rules) -> bool:
     """Return whether an event built from the value ``source`` matches ``recorded``, allowing safe model changes."""
-    mine: Any = decode(yielded)
-    theirs: Any = decode(recorded)
-    field = _YIELDED_VALUES.get(type(mine))
+    yielded_event: Any = decode(yielded)
+    recorded_event: Any = decode(recorded)
+    field = _YIELDED_VALUES.get(type(yielded_event))
     return (
         field is not None
-        and type(mine) is type(theirs)
-        and mine._replace(**{field: None}) == theirs._replace(**{field: None})
-        and rules.values.alike(getattr(mine, field), getattr(theirs, field), source)
+        and type(yielded_event) is type(recorded_event)
+        and yielded_event._replace(**{field: None}) == recorded_event._replace(**{field: None})
+        and rules.values.alike(
+            getattr(yielded_event, field), getattr(recorded_event, field), source
+        )
     )
 
 

@@ -31,12 +31,12 @@ class Outbox:
     """The yielded events that the history lacks, in order, and the current length and size of the history."""
 
     __slots__ = (
-        "_lines", "_pushed", "_recorded", "_sequence", "_sources", "entries", "heard", "position", "size",
+        "_lines", "_lookahead", "_recorded", "_sequence", "_sources", "entries", "last_input", "position", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.position = Position(0)
-        self.heard = Position(0)
+        self.last_input = Position(0)
         """The position of the last event that the code did not yield, which is the event that resumed the code."""
         self.size = 0
         self.entries: dict[int, bytes] = {}
@@ -45,7 +45,7 @@ class Outbox:
         """The value that each event was built from."""
         self._sequence = 0
         self._recorded: Iterator[bytes] = iter(())
-        self._pushed: bytes | None = None
+        self._lookahead: bytes | None = None
 
     def __len__(self) -> int:
         """Return the number of yielded events that the history lacks."""
@@ -59,20 +59,20 @@ class Outbox:
         """Yield the events of ``history`` that the caller must process, skipping those that `put` confirms."""
         recorded = self._recorded = iter(history)
         while True:
-            data, self._pushed = self._pushed, None
+            data, self._lookahead = self._lookahead, None
             if data is None:
                 data = next(recorded, None)
             if data is None:
                 return
             yield data
 
-    def passed(self, data: bytes) -> None:
+    def advance_past(self, data: bytes) -> None:
         """Advance the position past an event that the code did not yield."""
-        self.heard = self.position
+        self.last_input = self.position
         self.position = Position(self.position + 1)
         self.size += len(data)
 
-    def check_room(self, size: int) -> None:
+    def check_capacity(self, size: int) -> None:
         """Raise ``HistoryTooLong`` if another event of ``size`` bytes would exceed the history's hard limit."""
         # Reserve two events: `HistoryFull` and the end.
         if (
@@ -89,12 +89,12 @@ class Outbox:
         ``line`` returns the current source location, for reporting a divergence.
         """
         self.size += len(data)
-        if not self.entries and self._pushed is None:
+        if not self.entries and self._lookahead is None:
             recorded = next(self._recorded, None)
             if recorded == data:
                 self.position = Position(self.position + 1)
                 return True
-            self._pushed = recorded
+            self._lookahead = recorded
         number = self._sequence = self._sequence + 1
         self.entries[number] = data
         self._lines[number], self._sources[number] = line(), source
@@ -115,11 +115,11 @@ class Outbox:
         number = next(iter(self.entries if branch is None else branch.outbox), None)
         if number is None:
             return False
-        known = self.entries[number]
+        yielded = self.entries[number]
         return (
-            known == data
-            or _same_failure(known, data)
-            or is_same_event(known, data, self._sources[number], rules)
+            yielded == data
+            or _same_failure(yielded, data)
+            or is_same_event(yielded, data, self._sources[number], rules)
         )
 
     def confirm(self, branch: Branch, data: bytes, rules: Rules) -> bool:
@@ -146,12 +146,12 @@ class Outbox:
 
 def _same_failure(expected: bytes, recorded: bytes) -> bool:
     """Return whether both events end a run with the same error name. Messages may contain memory addresses."""
-    mine, theirs = decode(expected), decode(recorded)
-    if not isinstance(mine, RunEnded) or not isinstance(theirs, RunEnded):
+    yielded_event, recorded_event = decode(expected), decode(recorded)
+    if not isinstance(yielded_event, RunEnded) or not isinstance(recorded_event, RunEnded):
         return False
     return (
-        mine.status == theirs.status == "failed"
-        and isinstance(mine.value, list)
-        and isinstance(theirs.value, list)
-        and mine.value[0] == theirs.value[0]
+        yielded_event.status == recorded_event.status == "failed"
+        and isinstance(yielded_event.value, list)
+        and isinstance(recorded_event.value, list)
+        and yielded_event.value[0] == recorded_event.value[0]
     )

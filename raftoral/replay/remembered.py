@@ -33,9 +33,9 @@ class Memory:
     """
 
     __slots__ = (
-        "_in_hand",
+        "_claimed",
+        "_in_progress",
         "_known",
-        "_named",
         "redo",
         "refusal",
         "settle",
@@ -60,9 +60,9 @@ class Memory:
         """The parts that the next attempt repeats if this one fails."""
         self.under_way: set[str] = set()
         """The base names of the `claim_next` parts that are currently running."""
-        self._in_hand: set[str] = set()
+        self._in_progress: set[str] = set()
         self._known = known or {}
-        self._named: set[str] = set()
+        self._claimed: set[str] = set()
 
     def claim(self, part: str) -> None:
         """Reserve a part's name for this attempt; raise `UsageError` if it is invalid or already in use."""
@@ -70,17 +70,17 @@ class Memory:
             raise UsageError(
                 f"{part!r:.60} cannot be the name of a part: use 1 to {NAME_LENGTH_MAX} printable characters"
             )
-        if part in self._named:
+        if part in self._claimed:
             raise UsageError(
                 f"this attempt has two parts called `{part}`, and the next one could not tell them apart. "
                 "Put into the name what differs: `remember(f'page-{url}', ...)`"
             )
-        self._named.add(part)
+        self._claimed.add(part)
 
     def claim_next(self, part: str) -> str:
         """Reserve and return the first free name among ``part``, ``part#2``, ``part#3`` and so on."""
         name, number = part, 1
-        while name in self._named:
+        while name in self._claimed:
             number += 1
             name = f"{part}#{number}"
         self.claim(name)
@@ -102,22 +102,24 @@ class Memory:
     @contextmanager
     def in_hand(self, part: str) -> Iterator[None]:
         """Mark a part as in progress while it runs and until its result is settled."""
-        self._in_hand.add(part)
+        self._in_progress.add(part)
         try:
             yield
         finally:
-            self._in_hand.discard(part)
+            self._in_progress.discard(part)
 
-    def rests(self, kept_back: Collection[str]) -> bool:
-        """Return whether the attempt is only waiting: each part in progress is or encloses one in ``kept_back``."""
-        in_hand = tuple(self._in_hand)  # Copy in one step, because other threads change the set.
-        return bool(in_hand) and all(
-            any(is_inside(part, [around]) for part in kept_back) for around in in_hand
+    def rests(self, blocked: Collection[str]) -> bool:
+        """Return whether the attempt is only waiting: each part in progress is or encloses one in ``blocked``."""
+        in_progress = tuple(
+            self._in_progress
+        )  # Copy in one step, because other threads change the set.
+        return bool(in_progress) and all(
+            any(is_inside(part, [outer]) for part in blocked) for outer in in_progress
         )
 
     def forget(self, part: str) -> None:
         """Make the next attempt repeat a part of this attempt."""
-        if part not in self._named:
+        if part not in self._claimed:
             raise UsageError(f"this attempt has no part called `{part}`")
         if len(self.redo) >= REDO_MAX and part not in self.redo:
             raise LimitExceeded(f"one attempt can forget {REDO_MAX} parts; put them into one part")

@@ -139,7 +139,7 @@ class Body(Protocol):
         """Describe the bug that ``error`` reveals, with its location; empty if the code raised it on purpose."""
         ...
 
-    def new_input(self, given: object) -> Value:
+    def new_input(self, new_input: object) -> Value:
         """Return the next generation's input in its stored form; raise `InvalidInput` if it is invalid."""
         ...
 
@@ -170,37 +170,37 @@ class Scheduler:
         self.root.scopes.run_id = run_id
         # Use a weak reference: a cycle would keep the whole run in memory until the next garbage collection.
         self.root.scopes.is_bug = partial(_is_bug_in, weakref.ref(self))
-        self._ahead = Outbox()
+        self._pending = Outbox()
         self._lockstep = lockstep
         self._observe = observe
         self._owners: dict[str, Branch] = {}
-        self._callers: dict[str, dict[Branch, None]] = {}
+        self._callback_waiters: dict[str, dict[Branch, None]] = {}
         """The branches that wait for each callback, in the order in which they started waiting."""
         self._paths: set[str] = set()
         self._children: dict[str, str] = {}
         self._live_branches = 0
-        self._doubted: dict[str, dict[str, Position]] = {}
+        self._parts_in_doubt: dict[str, dict[str, Position]] = {}
         """The positions of the parts of each step with an unknown outcome. A saga attempts such a step again."""
-        self._dropped: set[str] = set()
-        self._left: dict[str, Wait] = {}
+        self._abandoned: set[str] = set()
+        self._open_at_end: dict[str, Wait] = {}
         """The waits that were still open when the code finished."""
         self._arrived: dict[str, ChildEnded | CallbackEnded] = {}
         self._held: dict[Branch, None] = {}
         self._ready: deque[tuple[Branch, BaseException | None, Any]] = deque()
-        self._undoing: dict[str, Branch] = {}
+        self._compensating: dict[str, Branch] = {}
         """The branches that run compensations, by the path of the compensated step."""
         self._skipped: set[str] = set()
         """The steps whose compensation was skipped."""
-        self._not_undone: dict[str, TakeBack] = {}
+        self._failed_compensations: dict[str, TakeBack] = {}
         """The steps whose compensation failed, by path."""
         self._ended_with: tuple[object, BaseException | None] = None, None
         """The workflow's return value and its exception."""
-        self._last: Callable[[], None] | None = None
+        self._deferred_end: Callable[[], None] | None = None
         """The continuation that ends the run or its generation once all compensations have finished."""
 
     # -------------------------------------------------------------- resuming
     def _resume(self, branch: Branch, value: object) -> None:
-        """Queue a branch to be resumed with ``value`` by `_pump`."""
+        """Queue a branch to be resumed with ``value`` by `_run_ready`."""
         branch.blocked = None
         self._ready.append((branch, None, value))
 
@@ -220,9 +220,9 @@ class Scheduler:
             return self.rules.values.read(event.value, kind)
         except Unreadable as error:
             what = f"the stored value of step `{event.path}`"
-            raise UnreadableValue(self.run_id, self._ahead.position, what, str(error)) from None
+            raise UnreadableValue(self.run_id, self._pending.position, what, str(error)) from None
 
-    def _answer(self, branch: Branch, event: Any, kind: Any) -> None:
+    def _resume_with_value(self, branch: Branch, event: Any, kind: Any) -> None:
         """Resume a branch with an event's value as the type ``kind``, or throw the conversion error into it."""
         try:
             value = self._read(event, kind)
@@ -233,7 +233,7 @@ class Scheduler:
         else:
             self._resume(branch, value)
 
-    def _pump(self) -> None:
+    def _run_ready(self) -> None:
         """Advance the ready branches until none is left."""
         while self._ready and not self.ended:
             branch, error, value = self._ready.popleft()
@@ -252,18 +252,18 @@ class Scheduler:
                 effect = generator.send(value) if error is None else generator.throw(error)
             while True:
                 try:
-                    answer = self._take(branch, effect)
+                    result = self._handle_effect(branch, effect)
                 except NonDeterminismError:
                     raise
                 except (RaftoralError, Cancelled) as refused:
                     effect = generator.throw(refused)
                     continue
-                if branch.blocked is not None or answer is _LATER or self.ended:
+                if branch.blocked is not None or result is _LATER or self.ended:
                     return
                 if self._lockstep and branch.outbox:
-                    self._hold(branch, partial(self._resume, branch, answer))
+                    self._hold(branch, partial(self._resume, branch, result))
                     return
-                effect = generator.send(answer)
+                effect = generator.send(result)
         except StopIteration as stop:
             self._finish(branch, stop.value, None)
         except NonDeterminismError:
@@ -295,29 +295,29 @@ class Scheduler:
             self._branch_ended(join, branch, value, error)
             return
         if branch.takes_back is not None:
-            self._taken_back(branch.takes_back, branch.caller, error)
+            self._compensation_ended(branch.takes_back, branch.caller, error)
             return
         self._ended_with = value, error
-        if self._undoing:
-            self._last = partial(self._finish, branch, value, error)
+        if self._compensating:
+            self._deferred_end = partial(self._finish, branch, value, error)
             return
         is_plain = type(error) is WorkflowFailed and error.name == "CompensationFailed"
-        if is_plain and self._not_undone and not self.rules.compensates_concurrently:
+        if is_plain and self._failed_compensations and not self.rules.compensates_concurrently:
             # After a retry of the compensations, the run must not end with the old message.
-            self._ended_with = value, CompensationFailed(self._not_undone.values(), None)
-        error = remaining(error, self._not_undone.values())
+            self._ended_with = value, CompensationFailed(self._failed_compensations.values(), None)
+        error = remaining(error, self._failed_compensations.values())
         if error is not None:
             data = failed_bytes(error, self.rules)
         else:
             assert self.body is not None
             data = end_bytes(value, self.body.returns, self.rules, floats=self.body.floats)
         self._yield(branch, "", data, value)
-        self._over()
+        self._mark_ended()
 
-    def _over(self) -> None:
+    def _mark_ended(self) -> None:
         self.ended = True
         self.changed.update(dict.fromkeys(self.waits))
-        self._left = dict(self.waits)
+        self._open_at_end = dict(self.waits)
         self.waits.clear()
         self._ready.clear()
 
@@ -327,7 +327,7 @@ class Scheduler:
         branch.held = then
         self._held[branch] = None
 
-    def _unhold(self, branch: Branch) -> None:
+    def _release(self, branch: Branch) -> None:
         if branch.unset is not None:
             cell, value = branch.unset
             cell.value, branch.unset = value, None
@@ -335,17 +335,17 @@ class Scheduler:
         self._held.pop(branch, None)
         if then is not None:
             then()
-            self._pump()
+            self._run_ready()
 
     def run_ahead(self) -> None:
         """Release all held branches, as on a node, because the next event may depend on how far they have run."""
         lockstep, self._lockstep = self._lockstep, False
         for branch in list(self._held):
-            self._unhold(branch)
+            self._release(branch)
         self._lockstep = lockstep
 
     # -------------------------------------------------------------- effects
-    def _take(self, branch: Branch, effect: object) -> object:
+    def _handle_effect(self, branch: Branch, effect: object) -> object:
         """Handle a yielded effect: return its result if that is known, and otherwise block the branch."""
         if type(effect) is Compute:  # The most common effect first.
             return self._block(branch, effect)
@@ -361,29 +361,31 @@ class Scheduler:
                     self.logged_at[path] = self.body.where(branch.generator)
                 return None
             case StartWorkflow():
-                return self._ask_child(branch, effect, self._path(branch, effect.key, "start"))
+                return self._request_child(branch, effect, self._path(branch, effect.key, "start"))
             case ContinueAsNew():
-                return self._restart(branch, effect)
+                return self._continue_as_new(branch, effect)
             case _:
                 return self._block(branch, effect)
 
     def _block(self, branch: Branch, effect: object) -> object:
         """Handle an effect that has to wait. A pending cancellation of the branch is raised here."""
-        self._meet_cancelled(branch)
+        self._raise_if_cancelled(branch)
         match effect:
             case Compute():
                 if effect.options.undo is not None and branch.scopes.undo is None:
                     raise UsageError(f"{effect!r} has a compensation, but no `Saga` is around it")
                 call = call_bytes(effect, self.rules)
                 path = self._path(branch, effect.key, "compute")
-                sought = effect.options.outcome_of
-                parts = {} if sought is None else dict(self._doubted.get(sought[0], {}))
+                outcome_of = effect.options.outcome_of
+                parts = (
+                    {} if outcome_of is None else dict(self._parts_in_doubt.get(outcome_of[0], {}))
+                )
                 wait: Wait = ComputeWait(
                     path,
                     effect,
                     call,
-                    unsure=sought is not None,
-                    since=self._ahead.heard,
+                    unsure=outcome_of is not None,
+                    since=self._pending.last_input,
                     parts=parts,
                     rules=self.rules,
                 )
@@ -402,7 +404,7 @@ class Scheduler:
                 wait = TokenWait(self._path(branch, key, "callback"), effect)
             case CallWorkflow(key=key):
                 path = self._path(branch, key, "call")
-                child = self._ask_child(branch, effect, path)
+                child = self._request_child(branch, effect, path)
                 wait = ChildWait(path, child, effect)
             case AwaitCallback(pending):
                 return self._await_callback(branch, pending.path, pending.kind)
@@ -413,7 +415,7 @@ class Scheduler:
                 self._stand_still(branch, error)
                 return None
             case TakeBack() | TakenBack():
-                self._undo(branch, effect)
+                self._compensate(branch, effect)
                 return None
             case Saga():
                 raise UsageError("a saga is run by `yield from Saga(...)`, not by `yield`")
@@ -425,13 +427,13 @@ class Scheduler:
         self._wait(branch, wait)
         return None
 
-    def _meet_cancelled(self, branch: Branch) -> None:
+    def _raise_if_cancelled(self, branch: Branch) -> None:
         if branch.cancel_due is not None and not branch.scopes.shield:
             due, branch.cancel_due = branch.cancel_due, None
             raise due
 
     def _wait(self, branch: Branch, wait: Wait) -> None:
-        branch.blocked, branch.blocked_since = wait, self._ahead.heard
+        branch.blocked, branch.blocked_since = wait, self._pending.last_input
         self.waits[wait.path] = wait
         self.changed[wait.path] = None
         self._owners[wait.path] = branch
@@ -479,11 +481,11 @@ class Scheduler:
 
     def _emit(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
         """Yield an event, after checking that the history has space for it; see `Outbox.put`."""
-        self._ahead.check_room(len(data))
+        self._pending.check_capacity(len(data))
         return self._yield(branch, path, data, source)
 
     def _yield(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
-        recorded = self._ahead.put(branch, data, lambda: self.where(branch), source)
+        recorded = self._pending.put(branch, data, lambda: self.where(branch), source)
         if not recorded and path:
             self._owners[path] = branch
         return recorded
@@ -503,17 +505,17 @@ class Scheduler:
         return path
 
     # -------------------------------------------------------------- children, callbacks, continue as new
-    def _ask_child(
+    def _request_child(
         self, branch: Branch, effect: CallWorkflow[Any] | StartWorkflow, path: str
     ) -> str:
         assert self.started is not None
         child = self._children.get(path) or f"{self.run_id}/{self.started.generation}/{path}"
-        given = self.rules.values.input(effect.given)
+        child_input = self.rules.values.input(effect.given)
         detached = isinstance(effect, StartWorkflow)
-        asked = ChildRequested(
-            path, child, effect.name, effect.version, given, effect.closing, detached
+        request = ChildRequested(
+            path, child, effect.name, effect.version, child_input, effect.closing, detached
         )
-        self._emit(branch, path, encode(asked, floats=True), effect.given)
+        self._emit(branch, path, encode(request, floats=True), effect.given)
         return child
 
     def _await_callback(self, branch: Branch, path: str, kind: Any) -> object:
@@ -524,31 +526,31 @@ class Scheduler:
             return self._read(arrived, kind)
         branch.blocked = self.waits[path]
         self._owners[path] = branch
-        self._callers.setdefault(path, {})[branch] = None
+        self._callback_waiters.setdefault(path, {})[branch] = None
         return None
 
-    def _restart(self, branch: Branch, effect: ContinueAsNew) -> object:
+    def _continue_as_new(self, branch: Branch, effect: ContinueAsNew) -> object:
         if branch is not self.root:
             raise UsageError(
                 "`ContinueAsNew` belongs to the workflow itself, not to one of its branches"
             )
-        self._meet_cancelled(branch)
-        if self._undoing:
-            self._last = partial(self._resume, branch, effect)
+        self._raise_if_cancelled(branch)
+        if self._compensating:
+            self._deferred_end = partial(self._resume, branch, effect)
             return _LATER
-        failed = remaining(None, self._not_undone.values())
+        failed = remaining(None, self._failed_compensations.values())
         if failed is not None:
-            for step in self._not_undone.values():
+            for step in self._failed_compensations.values():
                 step.alone = False  # The failure is raised in the code here.
             raise failed
         assert self.body is not None
-        given = self.body.new_input(effect.given)
-        last = ContinuedAsNew(given, effect.newest)
+        new_input = self.body.new_input(effect.given)
+        last = ContinuedAsNew(new_input, effect.newest)
         self._yield(
             branch, "", encode(last, floats=True), effect.given
         )  # The generation's last event.
         self.restarting = True
-        self._over()
+        self._mark_ended()
         return None
 
     def _cancel_restart(self, reason: str) -> None:
@@ -556,23 +558,23 @@ class Scheduler:
 
         Otherwise the request would be lost, since the next generation has a new history.
         """
-        self._not_over()
+        self._withdraw_end()
         self.root.cancelling = True
         self._throw(self.root, Cancelled(reason))
 
-    def _not_over(self) -> None:
+    def _withdraw_end(self) -> None:
         """Withdraw the end that the code has yielded. It is not settled, and never will be."""
-        self._ahead.withdraw(self.root)
+        self._pending.withdraw(self.root)
         self.restarting = self.ended = False
-        self.waits.update(self._left)
-        self.changed.update(dict.fromkeys(self._left))
+        self.waits.update(self._open_at_end)
+        self.changed.update(dict.fromkeys(self._open_at_end))
 
     # -------------------------------------------------------------- groups of branches
     def _open_group(self, branch: Branch, effect: Group[Any]) -> None:
         plan = effect.plan
         check_size(plan, self.rules)
-        more = len(plan.makers) if plan.limit is None else min(plan.limit, len(plan.makers))
-        if self._live_branches + more > LIVE_BRANCHES_MAX:
+        starting = len(plan.makers) if plan.limit is None else min(plan.limit, len(plan.makers))
+        if self._live_branches + starting > LIVE_BRANCHES_MAX:
             raise LimitExceeded(
                 f"a run has at most {LIVE_BRANCHES_MAX:,} branches under way; use `.limit(n)`"
             )
@@ -583,36 +585,36 @@ class Scheduler:
         self._emit(branch, path, encode(BranchesOpened(path, join.size)))
         branch.blocked = join
         if self._lockstep and branch.outbox:
-            self._hold(branch, lambda: self._begin_more(join))
+            self._hold(branch, lambda: self._start_branches(join))
         else:
-            self._begin_more(join)
+            self._start_branches(join)
 
-    def _begin_more(self, join: Join) -> None:
+    def _start_branches(self, join: Join) -> None:
         """Start as many branches as the group allows now, and close the group if all have ended."""
-        while join.may_begin():
-            self._begin(join)
-        if join.over:
+        while join.may_start():
+            self._start_branch(join)
+        if join.is_finished:
             self._close_group(join)
 
-    def _begin(self, join: Join) -> None:
-        index = join.begun
+    def _start_branch(self, join: Join) -> None:
+        index = join.started
         segment = join.plan.segments[index]
         *inside, key = join.path.split("/")
-        around = join.parent.scopes
+        outer_scopes = join.parent.scopes
         place = Scopes(inside).within(key, segment)
-        scopes = Scopes(place, around.undo)
-        scopes.is_bug = around.is_bug
+        scopes = Scopes(place, outer_scopes.undo)
+        scopes.is_bug = outer_scopes.is_bug
         parent = join.parent
         variables = parent.variables.copy()
         branch = Branch(scopes, "/".join(place), join, index, parent.depth + 1, variables=variables)
-        join.begin(branch)
+        join.start(branch)
         self._live_branches += 1
-        self._told(branch, "begun")
+        self._notify_observer(branch, "begun")
         try:
             flow = variables.run(join.plan.makers[index])
             branch.generator = iter(Saga(flow)) if join.plan.mode == RACE else flow
         except Exception as error:
-            branch.generator = _failing(error)
+            branch.generator = _failing_generator(error)
         self._resume(branch, None)
 
     def _branch_ended(
@@ -620,18 +622,18 @@ class Scheduler:
     ) -> None:
         self._live_branches -= 1
         stop = join.ended(branch, value, error)
-        self._told(branch, join.outcomes[branch.index].status)
+        self._notify_observer(branch, join.outcomes[branch.index].status)
         if self._lockstep and branch.outbox:
             # A node would not wait here either, so hold only the group's next action.
-            self._hold(branch, lambda: self._go_on(join, stop=stop))
+            self._hold(branch, lambda: self._continue_group(join, stop=stop))
         else:
-            self._go_on(join, stop=stop)
+            self._continue_group(join, stop=stop)
 
-    def _go_on(self, join: Join, *, stop: bool) -> None:
+    def _continue_group(self, join: Join, *, stop: bool) -> None:
         if stop:
             for other in list(join.branches.values()):
                 self._cancel(other, "another branch ended first")
-        self._begin_more(join)
+        self._start_branches(join)
 
     def _close_group(self, join: Join) -> None:
         parent = join.parent
@@ -657,11 +659,11 @@ class Scheduler:
             self._resume(parent, result)
 
     # -------------------------------------------------------------- compensation
-    def _undo(self, branch: Branch, effect: TakeBack | TakenBack) -> None:
+    def _compensate(self, branch: Branch, effect: TakeBack | TakenBack) -> None:
         """Start a compensation, or wait for running ones. A cancelled branch does not wait."""
         if isinstance(effect, TakenBack):
             if branch.cancelling:
-                _leave_alone(effect)
+                _detach(effect)
             elif not effect.over:
                 branch.blocked = effect
             return
@@ -670,31 +672,31 @@ class Scheduler:
             return
         branch.blocked = effect
         effect.in_turn = not self.rules.compensates_concurrently
-        self._begin_undoing(branch, effect)
+        self._start_compensation(branch, effect)
 
-    def _begin_undoing(self, caller: Branch, step: TakeBack) -> None:
-        undoing = Branch(
+    def _start_compensation(self, caller: Branch, step: TakeBack) -> None:
+        branch = Branch(
             Scopes(), step.path, takes_back=step, caller=caller, variables=caller.variables.copy()
         )
-        undoing.scopes.shield = 1
-        undoing.generator = step.flow()
-        self._undoing[step.path] = undoing
-        self._resume(undoing, None)
+        branch.scopes.shield = 1
+        branch.generator = step.flow()
+        self._compensating[step.path] = branch
+        self._resume(branch, None)
 
-    def _taken_back(
+    def _compensation_ended(
         self, step: TakeBack, caller: Branch | None, error: BaseException | None
     ) -> None:
         """Record how a compensation ended, and resume whatever waits for it."""
         step.over, step.error = True, error
-        del self._undoing[step.path]
+        del self._compensating[step.path]
         if error is not None:
-            self._not_undone[step.path] = step
+            self._failed_compensations[step.path] = step
         blocked = None if caller is None else caller.blocked
         if blocked is step or (isinstance(blocked, TakenBack) and blocked.over):
             assert caller is not None
             self._resume(caller, None)
-        if self._last is not None and not self._undoing:
-            last, self._last = self._last, None
+        if self._deferred_end is not None and not self._compensating:
+            last, self._deferred_end = self._deferred_end, None
             last()
 
     # -------------------------------------------------------------- cancelling
@@ -709,7 +711,7 @@ class Scheduler:
         branch.cancelling = error is None
         cancelled = error or Cancelled(reason)
         if branch.cancelling and isinstance(branch.blocked, TakenBack):
-            _leave_alone(branch.blocked)
+            _detach(branch.blocked)
             self._resume(branch, None)
         blocked = None if branch.scopes.shield else branch.blocked
         match blocked:
@@ -720,7 +722,7 @@ class Scheduler:
                 blocked.stopping = True
                 for inner in list(blocked.branches.values()):
                     self._cancel(inner, reason)
-                if blocked.over:
+                if blocked.is_finished:
                     self._close_group(blocked)
             case ComputeWait():
                 branch.cancel_due = cancelled
@@ -728,7 +730,7 @@ class Scheduler:
                 self.changed[blocked.path] = None
             case ChildWait(path):
                 self._yield(branch, path, encode(ChildAbandoned(path)))
-                self._leave_wait(branch, path, cancelled)
+                self._abandon_wait(branch, path, cancelled)
             case CallbackWait():
                 self._throw(branch, cancelled)
             case Broken() if error is not None:
@@ -737,15 +739,17 @@ class Scheduler:
                 del self.bugs[branch]
                 self._throw(branch, cancelled)
             case _:
-                self._leave_wait(branch, blocked.path, cancelled)
+                self._abandon_wait(branch, blocked.path, cancelled)
 
-    def _leave_wait(self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed) -> None:
+    def _abandon_wait(
+        self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed
+    ) -> None:
         self._drop(path)
-        self._dropped.add(path)
+        self._abandoned.add(path)
         self._throw(branch, cancelled)
 
     # -------------------------------------------------------------- inspection
-    def _told(self, branch: Branch, what: str) -> None:
+    def _notify_observer(self, branch: Branch, what: str) -> None:
         if self._observe is not None:
             self._observe(branch.path, what)
 
@@ -760,17 +764,17 @@ class Scheduler:
 
 
 def _is_bug_in(replay: weakref.ref[Scheduler], error: BaseException) -> bool:
-    advancing = replay()
-    return advancing is not None and advancing.is_bug(error)
+    scheduler = replay()
+    return scheduler is not None and scheduler.is_bug(error)
 
 
-def _leave_alone(effect: TakenBack) -> None:
+def _detach(effect: TakenBack) -> None:
     """Detach unfinished compensations from their branch, so that the end of the run waits for them instead."""
     for step in effect.steps:
         step.alone = not step.over
 
 
-def _failing(error: Exception) -> Generator[Effect[Any], Any, Any]:
+def _failing_generator(error: Exception) -> Generator[Effect[Any], Any, Any]:
     """Return a generator that raises ``error`` as soon as it starts."""
     yield from ()
     raise error

@@ -77,7 +77,7 @@ WAIT: Final = "wait"
 """The kind of a recorded timer whose effect cannot be determined from the history."""
 
 
-_AGAIN: Final = frozenset({"set", "log", "end", CLOSED})
+_ONE_STEP_PER_EVENT: Final = frozenset({"set", "log", "end", CLOSED})
 """The kinds for which every event is a separate step."""
 
 
@@ -86,14 +86,14 @@ class Step:
     """One effect that a workflow yielded.
 
     ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a
-    checkpoint can be set many times. ``asked`` holds its arguments, for comparison, and ``text`` describes it for
+    checkpoint can be set many times. ``arguments`` holds its arguments, for comparison, and ``text`` describes it for
     display. A recorded step has ``position``, that of its first event; a yielded step has ``line``, its location
     in the code.
     """
 
     kind: str
     path: str
-    asked: Any
+    arguments: Any
     text: str
     count: int = 0
     position: int = -1
@@ -115,15 +115,15 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
         step = _step_of(event)
         if step is None:
             continue
-        known = open_at.get(step.path)
-        if known is not None and step.kind not in _AGAIN:
-            before = steps[known]
-            if step.kind != WAIT and before.asked is None:
+        index = open_at.get(step.path)
+        if index is not None and step.kind not in _ONE_STEP_PER_EVENT:
+            before = steps[index]
+            if step.kind != WAIT and before.arguments is None:
                 # The event that ends a wait reveals the kind of step.
-                steps[known] = _at(step, before.position, before.count)
+                steps[index] = _located(step, before.position, before.count)
             continue
         open_at[step.path] = len(steps)
-        steps.append(_at(step, position, _count(step, counts)))
+        steps.append(_located(step, position, _count(step, counts)))
     return steps
 
 
@@ -135,8 +135,8 @@ def _count(step: Step, counts: defaultdict[str, int]) -> int:
     return counts[step.path] - 1
 
 
-def _at(step: Step, position: int, count: int, line: str = "") -> Step:
-    return Step(step.kind, step.path, step.asked, step.text, count, position, line)
+def _located(step: Step, position: int, count: int, line: str = "") -> Step:
+    return Step(step.kind, step.path, step.arguments, step.text, count, position, line)
 
 
 def _step_of(event: Event) -> Step | None:
@@ -164,21 +164,21 @@ def _step_of(event: Event) -> Step | None:
             return Step("branches", path, n, f"open {path} with {n} branches")
         case BranchesClosed(path):
             return Step(CLOSED, path, None, f"close {path}")
-        case ChildRequested(path, _, name, version, given):
-            asked = (name, version, given)
-            return Step("child", path, asked, f"call {path} = {name} {short(given, 40)}")
-        case ContinuedAsNew(given, newest):
-            text = f"restart with {short(given)}{' on newest' * newest}"
-            return Step("end", END, ("restart", given, newest), text)
+        case ChildRequested(path, _, name, version, new_input):
+            arguments = (name, version, new_input)
+            return Step("child", path, arguments, f"call {path} = {name} {short(new_input, 40)}")
+        case ContinuedAsNew(new_input, newest):
+            text = f"restart with {short(new_input)}{' on newest' * newest}"
+            return Step("end", END, ("restart", new_input, newest), text)
         case RunEnded("terminated"):
             return None
         case RunEnded(status, value):
-            return Step("end", END, (status, _compared(status, value)), _end_text(status, value))
+            return Step("end", END, (status, _comparable(status, value)), _end_text(status, value))
         case _:
             return None
 
 
-def _compared(status: str, value: Any) -> Any:
+def _comparable(status: str, value: Any) -> Any:
     # A failure's message may differ between processes, but its name may not.
     return value if status == "completed" else value[0]
 
@@ -240,28 +240,28 @@ class _Lookahead:
         try:
             self._replay.feed(encode(first, floats=True))
             while not self._replay.ended or self._replay.outbox:
-                if not (self._confirm() or self._answer() or self._arrive()):
+                if not (self._feed_yielded() or self._feed_answer() or self._feed_arrival()):
                     break
         except NonDeterminismError:
             pass  # No recorded event matches what the code waits for, so stop here.
         finally:
             ended = self._replay.ended
-            self._left = set(self._replay.waits)
+            self._still_open = set(self._replay.waits)
             self._replay.close()
         return [step for step in self._steps if not self._was_dropped(step)], ended
 
     def _was_dropped(self, step: Step) -> bool:
         """Return whether the code stopped waiting for a step before any of its events was recorded."""
         path = step.path
-        return path in self._waited and path not in self._answered and path not in self._left
+        return path in self._waited and path not in self._answered and path not in self._still_open
 
-    def _note_waits(self) -> None:
+    def _add_waits(self) -> None:
         """Add a step for each new wait. Events that the code yielded earlier have been added already."""
         for path, wait in self._replay.waits.items():
-            step = None if path in self._waited else _step_waited(self._as_recorded(wait))
+            step = None if path in self._waited else _step_of_wait(self._as_recorded(wait))
             if step is not None:
                 self._waited.add(path)
-                self._note(step, self._replay.line_of(path))
+                self._add_step(step, self._replay.line_of(path))
 
     def _as_recorded(self, wait: Wait) -> Wait:
         """Return a wait with its recorded call, if the two calls differ only by a safe model change."""
@@ -271,7 +271,7 @@ class _Lookahead:
                 return replace(wait, call=event.call) if is_same else wait
         return wait
 
-    def _confirm(self) -> bool:
+    def _feed_yielded(self) -> bool:
         """Treat the oldest yielded event as committed; return False if there is none."""
         yielded = self._replay.oldest_yielded
         if yielded is None:
@@ -279,26 +279,28 @@ class _Lookahead:
         data, line = yielded
         event = decode(data)
         if recorded := self._yielded.get((type(event), getattr(event, "path", ""))):
-            theirs = recorded.popleft()
-            event = theirs if self._replay.repeats(encode(theirs, floats=True)) else event
+            candidate = recorded.popleft()
+            event = candidate if self._replay.repeats(encode(candidate, floats=True)) else event
         step = None if isinstance(event, ChildAbandoned) else _step_of(event)
         if step is not None:
-            self._note(step, line)
+            self._add_step(step, line)
         self._replay.feed(data)
         return True
 
-    def _note(self, step: Step, line: str) -> None:
-        self._steps.append(_at(step, -1, _count(step, self._counts), line))
+    def _add_step(self, step: Step, line: str) -> None:
+        self._steps.append(_located(step, -1, _count(step, self._counts), line))
 
-    def _answer(self) -> bool:
+    def _feed_answer(self) -> bool:
         """Feed the oldest recorded answer to any current wait; return whether there was one."""
-        self._note_waits()
-        found = [
-            (known[0][0], path) for path in self._replay.waits if (known := self._answers.get(path))
+        self._add_waits()
+        candidates = [
+            (answers[0][0], path)
+            for path in self._replay.waits
+            if (answers := self._answers.get(path))
         ]
-        if not found:
-            return self._answer_renamed()
-        position, path = min(found)
+        if not candidates:
+            return self._feed_renamed()
+        position, path = min(candidates)
         if self._arrivals and self._arrivals[0][0] < position:
             return False
         self._answered.add(path)
@@ -309,13 +311,13 @@ class _Lookahead:
         self._replay.feed(encode(event, floats=True))
         return True
 
-    def _answer_renamed(self) -> bool:
+    def _feed_renamed(self) -> bool:
         """Answer an unrecorded activity call with the result of an identical call under another path."""
         for path, wait in self._replay.waits.items():
-            for known, answers in self._answers.items():
+            for recorded_path, answers in self._answers.items():
                 last = answers[-1][1] if answers else None
                 if (
-                    known not in self._waited
+                    recorded_path not in self._waited
                     and isinstance(wait, ComputeWait)
                     and isinstance(last, ActivityEnded)
                     and last.call == wait.call
@@ -326,14 +328,14 @@ class _Lookahead:
                     return True
         return False
 
-    def _arrive(self) -> bool:
+    def _feed_arrival(self) -> bool:
         if not self._arrivals:
             return False
         self._replay.feed(encode(self._arrivals.popleft()[1], floats=True))
         return True
 
 
-def _step_waited(wait: Wait) -> Step | None:
+def _step_of_wait(wait: Wait) -> Step | None:
     match wait:
         case ComputeWait(path, _, call):
             return Step("compute", path, call, f"compute {path} = {describe_call(call)}")

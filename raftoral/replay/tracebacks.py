@@ -54,18 +54,18 @@ def traceback_of(error: BaseException) -> str:
 def _chain(error: BaseException) -> list[_Link]:
     """Return an exception with its causes and group members, each before its own causes and members."""
     found: dict[int, _Link] = {}
-    waiting = [_Link(error, "")]
-    while waiting and len(found) < _SEARCHED_MAX:
-        each = (link := waiting.pop()).error
+    stack = [_Link(error, "")]
+    while stack and len(found) < _SEARCHED_MAX:
+        each = (link := stack.pop()).error
         if id(each) in found:
             continue
         found[id(each)] = link
         if each.__cause__ is not None:
-            waiting.append(_Link(each.__cause__, _CAUSE))
+            stack.append(_Link(each.__cause__, _CAUSE))
         elif each.__context__ is not None and not each.__suppress_context__:
-            waiting.append(_Link(each.__context__, _CONTEXT))
+            stack.append(_Link(each.__context__, _CONTEXT))
         if isinstance(each, BaseExceptionGroup):
-            waiting += [_Link(member, _MEMBER) for member in each.exceptions]
+            stack += [_Link(member, _MEMBER) for member in each.exceptions]
     return [*found.values()]
 
 

@@ -36,7 +36,7 @@ def check_indexes(state: MemoryKeyValue) -> None:
     statuses: Counter[str] = Counter()
     waiting = dict(outbox.messages(state))
     past: set[tuple[int, RunId]] = set()
-    left_over = state.get(keyspace.LEFT_OVER)
+    left_over = state.get(keyspace.PARTIAL_DELETE)
     for each in records:
         run = runs.find(state, each)
         assert run is not None
@@ -54,7 +54,7 @@ def check_indexes(state: MemoryKeyValue) -> None:
         assert (run.status == runs.PAUSED) <= (run.paused is not None)
         if run.origin:
             group, number = run.origin
-            assert state.get(keyspace.began_key(group, number, run.id)) is not None
+            assert state.get(keyspace.started_by_key(group, number, run.id)) is not None
         if run.untold:
             message = waiting[run.untold]
             assert isinstance(message, outbox.Say)

@@ -15,7 +15,7 @@ from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import RunId
 from raftoral.kv import Overlay
 from raftoral.machines import commands, keyspace, outbox, runs, schedules, search, starting
-from raftoral.machines.appends import finish
+from raftoral.machines.appends import end_run
 from raftoral.machines.children import parent_of
 from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.generations import FORK_BYTES_MAX
@@ -51,27 +51,27 @@ def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
 
 def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
-        draft = Overlay(context.txn)
-        playing = replace(context, txn=draft)
+        overlay = Overlay(context.txn)
+        nested = replace(context, txn=overlay)
         command = None
         match unpack_record(data):
             case ["forget", int(before), int(keep), int(limit)]:
-                _forget(playing, before, keep, limit)
+                _forget(nested, before, keep, limit)
             case _:
                 command = commands.decode(data)
-                _play(playing, command, handlers, depth)
+                _dispatch(nested, command, handlers, depth)
         if not isinstance(command, commands.Many | commands.Delivered):
-            _normalize(playing, draft, context.txn, is_arrival=isinstance(command, _ARRIVALS))
-        draft.pour(context.txn)
+            _normalize(nested, overlay, context.txn, is_arrival=isinstance(command, _ARRIVALS))
+        overlay.pour(context.txn)
 
 
-def _play(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
+def _dispatch(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
     match command:
         case commands.Many(many) if depth == 0:
             for each in many:
                 _apply(context, each, handlers, depth=1)
         case commands.Delivered(group, number, low, inner) if depth <= 1:
-            if outbox.take(context, group, number, low):
+            if outbox.accept(context, group, number, low):
                 _apply(replace(context, origin=(group, number)), inner, handlers, depth=2)
         case commands.Settle():
             _settle(context, command, handlers)
@@ -109,7 +109,7 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
     if _is_too_long([*old, *command.events]) and not history.is_kind(
         events[-1], history.ContinuedAsNew
     ):
-        finish(context, run, _terminated())
+        end_run(context, run, _terminated())
     else:
         handlers[commands.Settle](context, replace(command, chain=run.chain, events=events))
 
@@ -128,19 +128,19 @@ def _terminated() -> history.RunEnded:
 
 def _start(context: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
     """Start a run. In a8fbda7, a new parent with a reused id joined an ended child instead of replacing it."""
-    known, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
+    existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if (
-        known is None
-        or known.live
+        existing is None
+        or existing.live
         or parent is None
-        or known.parent == command.parent
-        or (command.request and command.request == known.request)
+        or existing.parent == command.parent
+        or (command.request and command.request == existing.request)
         or command.policy == commands.REJECT
-        or (command.policy == commands.RETRY_FAILED and known.status != runs.COMPLETED)
+        or (command.policy == commands.RETRY_FAILED and existing.status != runs.COMPLETED)
     ):
         handlers[commands.StartRun](context, command)
-    elif starting.does_same(known, command):
-        starting.join(context, known, command, parent)
+    elif starting.has_same_input(existing, command):
+        starting.join(context, existing, command, parent)
 
 
 def _outbox_done(context: CommandContext, number: int) -> None:
@@ -150,23 +150,23 @@ def _outbox_done(context: CommandContext, number: int) -> None:
         outbox.drop(context.txn, number)
         outbox.close(context, number, message.run_id, message.then)
     else:
-        outbox.done(context, commands.OutboxDone([number]))
+        outbox.acknowledge(context, commands.OutboxDone([number]))
 
 
 def _fire(context: CommandContext, command: commands.Fired) -> None:
     """Fire a schedule. a8fbda7 treated a late firing as punctual, unless it was later than ``catch_up``."""
-    known = schedules.find(context.txn, command.schedule)
-    if known is not None and command.at <= context.now:
-        catch_up = known.plan.catch_up
+    existing = schedules.find(context.txn, command.schedule)
+    if existing is not None and command.at <= context.now:
+        catch_up = existing.plan.catch_up
         if not catch_up or context.now - command.at <= catch_up:
             context = replace(context, now=command.at)
-    schedules.fired(context, command)
+    schedules.fire(context, command)
 
 
 def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
     """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
     txn = context.txn
-    outbox.let_go(context)
+    outbox.release_runs(context)
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )
@@ -188,19 +188,19 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
 
 
 def _normalize(
-    context: CommandContext, draft: Overlay, before: Reader, *, is_arrival: bool
+    context: CommandContext, overlay: Overlay, before: Reader, *, is_arrival: bool
 ) -> None:
-    """Remove from ``draft`` what a8fbda7 did not store, and rewrite its runs in their converted form."""
-    for key, value in [*draft.writes.items()]:
+    """Remove from ``overlay`` what a8fbda7 did not store, and rewrite its runs in their converted form."""
+    for key, value in [*overlay.writes.items()]:
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
-            _store_again(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
-    for key, value in [*draft.writes.items()]:
+            _rewrite_run(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
+    for key, value in [*overlay.writes.items()]:
         if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
-            draft.delete(key)
+            overlay.delete(key)
 
 
-def _store_again(
+def _rewrite_run(
     context: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
 ) -> None:
     txn = context.txn
@@ -218,7 +218,7 @@ def _store_again(
         and _is_too_long([*map(legacy.original, events)])
     ):
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
-        run = finish(context, run, _terminated())
+        run = end_run(context, run, _terminated())
         events = _events(txn, run_id)
     txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
     for key, value in state.stored(run, events):

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from raftoral.codec import pack
 from raftoral.errors import UsageError
 from raftoral.machines import children, generations, mail, outbox, owners, runs
-from raftoral.machines.context import found
+from raftoral.machines.context import get_run
 from raftoral.machines.retry.truncation import open_steps
-from raftoral.machines.starting import check_room
+from raftoral.machines.starting import check_capacity
 from raftoral.replay import history
 from raftoral.replay.history import ActivityEnded, CallbackEnded, CancelRequested, ChildEnded
 
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
 def retry(context: CommandContext, command: RetryRun) -> None:
     """Start the next generation of a run that failed, was cancelled or was terminated."""
-    run = found(context, command.run_id)
+    run = get_run(context, command.run_id)
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
         return
-    check_room(context.txn)
+    check_capacity(context.txn)
     events, dropped = _cut([*map(history.decode, runs.history(context.txn, run.id))])
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
-            mail.put_back(context.txn, run.id, event)
-    generations.clear(context, run)
+            mail.restore(context.txn, run.id, event)
+    generations.clear_derived_state(context, run)
     outbox.drop(context.txn, run.untold)
     generation = run.generation + 1
     new = run._replace(
@@ -40,27 +40,27 @@ def retry(context: CommandContext, command: RetryRun) -> None:
         untold=0,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
     )
-    new = owners.housed(context, new)
+    new = owners.with_new_owner(context, new)
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):
             events[position] = event._replace(generation=generation)
         elif isinstance(event, history.ChildRequested) and waiting.get(event.path) is event:
-            events[position] = asked = event._replace(id=f"{run.id}/{generation}/{event.path}")
-            children.ask(context, new, asked)
+            events[position] = request = event._replace(id=f"{run.id}/{generation}/{event.path}")
+            children.request(context, new, request)
     generations.rebuild(context, new, events)
-    generations.store(context, run, new, events, [context.now] * len(events))
+    generations.store_history(context, run, new, events, [context.now] * len(events))
 
 
 def _cut(events: list[Event]) -> tuple[list[Event], list[Event]]:
     """Return the events that a retry keeps, and the events from the failure on."""
-    again, position = _failed_step(events)
+    failed_path, position = _failed_step(events)
     attempts = history.AttemptFailed | history.AttemptClaimed | history.TimerStarted
-    kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == again)]
+    kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == failed_path)]
     dropped = events[position:-1]
     if any(isinstance(e, ActivityEnded) and e.ok and e.path.startswith("undo/") for e in dropped):
         raise UsageError("a run that has compensated a step cannot be retried")
-    waiting = open_steps(kept).keys() - {again}
+    waiting = open_steps(kept).keys() - {failed_path}
     kept += [e for e in dropped if isinstance(e, ChildEnded | CallbackEnded) and e.path in waiting]
     return kept, dropped
 

@@ -50,34 +50,34 @@ class Blame(NamedTuple):
 def is_failure(event: Event) -> TypeGuard[Ended]:
     """Return whether an event is a step's own failure, rather than a compensation's or a cancellation."""
     failed = isinstance(event, Ended) and not event.ok and not event.path.startswith(UNDO)
-    return failed and not _is_cut_off(event)
+    return failed and not _is_cancellation(event)
 
 
-def of_failed(
-    events: Sequence[Event], undone: Collection[str], is_end: Callable[[Value], bool]
+def blame_failure(
+    events: Sequence[Event], compensated: Collection[str], is_end: Callable[[Value], bool]
 ) -> Blame:
     """Return the blame for a failed run. ``is_end`` tests whether a failure is the one that the run ended with."""
-    history = _History(events, undone)
-    same = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
-    last = history.deciding(same) if same else history.last_setback()
+    history = _History(events, compensated)
+    matching = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
+    last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
     if last is None:
         return history.blame(len(events), None, (), lambda _at: False)
 
-    def belongs(at: int) -> bool:
+    def is_related(at: int) -> bool:
         if _are_concurrent(history.lanes[at], history.lanes[last]):
-            return is_failure(events[at]) or (not same and history.is_timeout(at))
-        is_alike = not same or _name(events[at]) == _name(events[last])
-        return at < last and is_failure(events[at]) and is_alike
+            return is_failure(events[at]) or (not matching and history.is_timeout(at))
+        has_same_name = not matching or _name(events[at]) == _name(events[last])
+        return at < last and is_failure(events[at]) and has_same_name
 
-    return history.blame(len(events), last, {*same}, belongs)
+    return history.blame(len(events), last, {*matching}, is_related)
 
 
-def of_stopped(events: Sequence[Event], undone: Collection[str], stopped_at: int) -> Blame:
+def blame_stop(events: Sequence[Event], compensated: Collection[str], stopped_at: int) -> Blame:
     """Return the blame for a run that was cancelled or terminated at ``stopped_at``. No step is a cause."""
-    return _History(events, undone).blame(stopped_at, None, (), lambda _at: False)
+    return _History(events, compensated).blame(stopped_at, None, (), lambda _at: False)
 
 
-class _Later:
+class _LaterEvents:
     """Counts, by lane, the events of one kind that a backward scan of a history has passed."""
 
     def __init__(self) -> None:
@@ -89,18 +89,18 @@ class _Later:
     def follow(self, lane: Lane) -> bool:
         """Return whether any of these events follows ``lane`` sequentially, rather than in a concurrent branch."""
         inside = self._inside
-        beside = sum(
+        concurrent = sum(
             inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
         )
-        return inside[()] > beside
+        return inside[()] > concurrent
 
 
 class _History:
     """The events of a run, each with its lane."""
 
-    def __init__(self, events: Sequence[Event], undone: Collection[str]) -> None:
+    def __init__(self, events: Sequence[Event], compensated: Collection[str]) -> None:
         self._events = events
-        self._undone = undone
+        self._compensated = compensated
         self._sizes = {each.path: each.n for each in events if isinstance(each, BranchesOpened)}
         self._claimed = {each.path for each in events if isinstance(each, AttemptClaimed)}
         self.lanes = [self._lane(getattr(each, "path", "")) for each in events]
@@ -110,7 +110,7 @@ class _History:
         lane: list[str] = []
         scopes, prefix = path.split("/"), ""
         for scope, following in pairwise(scopes):
-            keys = (prefix + scope[:at] for at, sign in enumerate(scope) if sign == "[")
+            keys = (prefix + scope[:at] for at, char in enumerate(scope) if char == "[")
             if prefix + scope in self._sizes:
                 lane += prefix + scope, following
             elif group := next((each for each in keys if each in self._sizes), None):
@@ -121,14 +121,14 @@ class _History:
     def _find_races(self) -> set[str]:
         """Return the groups that ended before all their branches had finished."""
         active: defaultdict[str, set[str]] = defaultdict(set)
-        found: set[str] = set()
+        races: set[str] = set()
         for event, lane in zip(self._events, self.lanes, strict=True):
-            if _is_cut_off(event):
-                found.update(lane[::2])
+            if _is_cancellation(event):
+                races.update(lane[::2])
             elif isinstance(event, Ended | SignalReceived | UpdateAnswered | TimerFired):
                 for group, branch in zip(lane[::2], lane[1::2], strict=True):
                     active[group].add(branch)
-        return found | {group for group, size in self._sizes.items() if len(active[group]) < size}
+        return races | {group for group, size in self._sizes.items() if len(active[group]) < size}
 
     def is_timeout(self, at: int) -> bool:
         """Return whether the event at ``at`` may be a timeout: that of a signal, or a sleep in a race."""
@@ -141,7 +141,7 @@ class _History:
     def _has_effect(self, event: Event) -> bool:
         match event:
             case ActivityEnded(path, ok=True):
-                return not path.startswith(UNDO) and path not in self._undone
+                return not path.startswith(UNDO) and path not in self._compensated
             case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
                 return True
             case _:
@@ -158,19 +158,19 @@ class _History:
             and _is_in_doubt(event)
         )
 
-    def deciding(self, same: Sequence[int]) -> int:
+    def deciding_failure(self, matching: Sequence[int]) -> int:
         """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""
-        wanted, cut_off = {*same}, _Later()
+        wanted, cancellations = {*matching}, _LaterEvents()
         for at in reversed(range(len(self._events))):
-            if at in wanted and not cut_off.follow(self.lanes[at]):
+            if at in wanted and not cancellations.follow(self.lanes[at]):
                 return at
-            if _is_cut_off(self._events[at]):
-                cut_off.add(self.lanes[at])
-        return same[-1]
+            if _is_cancellation(self._events[at]):
+                cancellations.add(self.lanes[at])
+        return matching[-1]
 
-    def last_setback(self) -> int | None:
+    def last_failure_or_timeout(self) -> int | None:
         """Return the position of the last failure or timeout after which nothing took effect, or None."""
-        effects = _Later()
+        effects = _LaterEvents()
         for at in reversed(range(len(self._events))):
             event, lane = self._events[at], self.lanes[at]
             if self._has_effect(event) or self._must_not_repeat(event):
@@ -180,25 +180,31 @@ class _History:
         return None
 
     def blame(
-        self, until: int, last: int | None, same: Collection[int], belongs: Callable[[int], bool]
+        self,
+        until: int,
+        last: int | None,
+        matching: Collection[int],
+        is_related: Callable[[int], bool],
     ) -> Blame:
         """Classify failures and timeouts. Only progress before ``until`` counts; ``last`` is what ended the run."""
         causes, handled = set[int](), set[int]()
-        progress, doubts = _Later(), _Later()
+        progress, in_doubt = _LaterEvents(), _LaterEvents()
         for at in reversed(range(len(self._events))):
             event, lane = self._events[at], self.lanes[at]
             if at == last:
                 causes.add(at)
             elif is_failure(event):
                 # A later step with an unknown outcome is also a fallback, unless this outcome is unknown too.
-                passed = progress.follow(lane) or (doubts.follow(lane) and not _is_in_doubt(event))
-                if at in same and last is not None and at > last:
+                is_superseded = progress.follow(lane) or (
+                    in_doubt.follow(lane) and not _is_in_doubt(event)
+                )
+                if at in matching and last is not None and at > last:
                     causes.add(at)
-                elif at not in same and (passed or self._must_not_repeat(event)):
+                elif at not in matching and (is_superseded or self._must_not_repeat(event)):
                     handled.add(at)
-                elif not passed and belongs(at):
+                elif not is_superseded and is_related(at):
                     causes.add(at)
-            elif isinstance(event, TimerFired) and not progress.follow(lane) and belongs(at):
+            elif isinstance(event, TimerFired) and not progress.follow(lane) and is_related(at):
                 causes.add(at)
             is_cleanup = (
                 last is not None and at > last and not _are_concurrent(lane, self.lanes[last])
@@ -208,7 +214,7 @@ class _History:
             if self._has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
                 progress.add(lane)
             elif is_failure(event) and _is_in_doubt(event):
-                doubts.add(lane)
+                in_doubt.add(lane)
         return Blame(frozenset(causes), frozenset(handled))
 
 
@@ -227,7 +233,7 @@ def _is_in_doubt(event: Ended) -> bool:
     return not event.ok and outcome_unknown(event.value)
 
 
-def _is_cut_off(event: Event) -> bool:
+def _is_cancellation(event: Event) -> bool:
     return isinstance(event, ChildAbandoned) or (
         isinstance(event, ActivityEnded) and _name(event) == "Cancelled"
     )

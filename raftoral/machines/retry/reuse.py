@@ -49,12 +49,12 @@ class ReusableStep(NamedTuple):
     answer: bytes = b""
 
 
-EVERY_OTHER = ""
+DEFAULT_PATH = ""
 """The path of the default record. It exists if steps without their own record get new keys."""
 
 
 def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
-    data = reader.get(keyspace.again_key(run_id, path))
+    data = reader.get(keyspace.dropped_step_key(run_id, path))
     return None if data is None else ReusableStep(*unpack_record(data))
 
 
@@ -62,24 +62,24 @@ def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
     """Return the generation to use in the idempotency key of a step that makes ``call``."""
     if run.keys == run.generation:
         return run.keys
-    known = _find(reader, run.id, path) or _find(reader, run.id, EVERY_OTHER)
-    if known is None:
+    record = _find(reader, run.id, path) or _find(reader, run.id, DEFAULT_PATH)
+    if record is None:
         return run.keys
-    return known.keys if bare(known.call) == bare(call) else known.other
+    return record.keys if bare(record.call) == bare(call) else record.other
 
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
     """Return the call that a step made before the retry; empty if there is no record."""
-    known = None if run.keys == run.generation else _find(reader, run.id, path)
-    return b"" if known is None else known.call
+    record = None if run.keys == run.generation else _find(reader, run.id, path)
+    return b"" if record is None else record.call
 
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     """Return the event that settled a step before the retry; empty if it cannot be reused for ``call``."""
     if run.keys == run.generation:
         return b""
-    known = _find(reader, run.id, path)
-    return known.answer if known is not None and bare(known.call) == bare(call) else b""
+    record = _find(reader, run.id, path)
+    return record.answer if record is not None and bare(record.call) == bare(call) else b""
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
@@ -94,7 +94,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
     """Return all events that `answer_of` and `parts_of` can return."""
     if run.keys == run.generation:
         return []
-    prefix = keyspace.again_key(run.id, "")
+    prefix = keyspace.dropped_step_key(run.id, "")
     found = (
         data if b"\0" in key[len(prefix) :] else ReusableStep(*unpack_record(data)).answer
         for key, data in reader.scan(prefix)
@@ -103,10 +103,10 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:
-    return keyspace.again_key(run.id, f"{path}\0")
+    return keyspace.dropped_step_key(run.id, f"{path}\0")
 
 
-def keep_parts(
+def store_parts(
     context: CommandContext,
     run: Run,
     old: Iterable[Event],
@@ -116,10 +116,10 @@ def keep_parts(
     """Store the parts of the steps that a retry repeats, except those that led to a failure."""
     for path in undone:
         keyspace.clear(context.txn, _parts_prefix(run, path))
-    over = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
+    completed = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
     for event in old:
         match event:
-            case Remembered(path, part) if path not in over and path not in undone:
+            case Remembered(path, part) if path not in completed and path not in undone:
                 key = _parts_prefix(run, path) + part.encode()
                 context.txn.put(key, encode(event, floats=True))
             case AttemptFailed(path, _, failure) | ActivityEnded(path, _, False, failure):
@@ -134,10 +134,10 @@ def keep_parts(
 
 def new_keys(reader: Reader, run: Run) -> bool:
     """Return whether the run was retried with new keys for all steps."""
-    return _find(reader, run.id, EVERY_OTHER) is not None
+    return _find(reader, run.id, DEFAULT_PATH) is not None
 
 
-def remember(
+def record_dropped(
     context: CommandContext,
     run: Run,
     dropped: Iterable[Event],
@@ -151,26 +151,26 @@ def remember(
     Steps in ``undone`` were compensated, so the run repeats them. Steps in ``handled`` keep their failures. With
     ``renewed``, all further attempts use new idempotency keys.
     """
-    following = run.generation + 1
+    next_generation = run.generation + 1
     for path in undone:
-        _put(context, run, f"{UNDO}{path}", ReusableStep(b"", 0, following))
+        _put(context, run, f"{UNDO}{path}", ReusableStep(b"", 0, next_generation))
     for event in dropped:
         match event:
             case ActivityEnded(path) if path.startswith(UNDO):
                 continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, call, ok):
-                holds = ok or path in handled
-                if path in undone or (renewed and not holds):
-                    known = ReusableStep(b"", 0, following)
+                is_reusable = ok or path in handled
+                if path in undone or (renewed and not is_reusable):
+                    record = ReusableStep(b"", 0, next_generation)
                 else:
                     keys = keys_of(context.txn, run, path, call)
-                    answer = encode(event, floats=True) if holds else b""
-                    known = ReusableStep(call, keys, following, answer)
+                    answer = encode(event, floats=True) if is_reusable else b""
+                    record = ReusableStep(call, keys, next_generation, answer)
             case ValueRecorded(path, kind):
-                known = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
+                record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
                 continue
-        _put(context, run, path, known)
+        _put(context, run, path, record)
 
 
 def renew_keys(context: CommandContext, run: Run, kept: Iterable[Event]) -> None:
@@ -182,8 +182,8 @@ def renew_keys(context: CommandContext, run: Run, kept: Iterable[Event]) -> None
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
             keys = keys_of(context.txn, run, event.path, event.call)
             _put(context, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
-    _put(context, run, EVERY_OTHER, ReusableStep(b"", 0, run.generation + 1))
+    _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.generation + 1))
 
 
-def _put(context: CommandContext, run: Run, path: str, known: ReusableStep) -> None:
-    context.txn.put(keyspace.again_key(run.id, path), pack_record(known))
+def _put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
+    context.txn.put(keyspace.dropped_step_key(run.id, path), pack_record(record))

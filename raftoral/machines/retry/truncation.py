@@ -74,16 +74,16 @@ def open_steps(events: Iterable[Event]) -> dict[str, Opening]:
 
 def compensated(events: Iterable[Event]) -> dict[str, bool]:
     """Map the path of each step whose compensation has ended to whether it succeeded or was skipped."""
-    over: dict[str, bool] = {}
+    ended: dict[str, bool] = {}
     for event in events:
         match event:
             case ActivityEnded(path, ok=ok) if path.startswith(UNDO) and not path.endswith(OUTCOME):
-                over[path.removeprefix(UNDO)] = ok
+                ended[path.removeprefix(UNDO)] = ok
             case StepSkipped(path):
-                over[path.removeprefix(UNDO)] = True
+                ended[path.removeprefix(UNDO)] = True
             case _:
                 pass
-    return over
+    return ended
 
 
 def has_open_timer(events: Iterable[Event]) -> bool:
@@ -116,7 +116,7 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     last = events[-1]
     assert isinstance(last, RunEnded), "a run that has ended has an end"
     end = len(events) - 1
-    if _failure(last) == "CompensationFailed":
+    if _failure_name(last) == "CompensationFailed":
         if not all(compensated(events).values()):
             return Cut([*range(end)], [], takes_back=True)
         if has_unknown(last.value):
@@ -126,11 +126,11 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
             )
     if thorough:
         return _before_causes(events, last)
-    again, place = _where(events, last)
-    if place == end and last.status == "failed":
-        place = _unwound(events)
-    place = _before_undone(events, place)
-    return _cut_at(events, place, {again})
+    repeated, cut_at = _failed_step(events, last)
+    if cut_at == end and last.status == "failed":
+        cut_at = _start_of_compensations(events)
+    cut_at = _before_compensated(events, cut_at)
+    return _cut_at(events, cut_at, {repeated})
 
 
 def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
@@ -139,48 +139,50 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     undone = {path for path, ok in compensated(events).items() if ok}
     if last.status == "failed":
         failure = _packed(last.value)
-        blame = causes.of_failed(
-            events, undone, lambda value: _packed(value) == failure or _may_be(value, last.value)
+        blame = causes.blame_failure(
+            events,
+            undone,
+            lambda value: _packed(value) == failure or _matches_encrypted(value, last.value),
         )
-        place = min(blame.causes) if blame.causes else _unwound(events)
+        cut_at = min(blame.causes) if blame.causes else _start_of_compensations(events)
     else:
-        _, place = _where(events, last)
-        blame = causes.of_stopped(events, undone, place)
+        _, cut_at = _failed_step(events, last)
+        blame = causes.blame_stop(events, undone, cut_at)
     opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
-    again: set[str] = set()
+    repeated: set[str] = set()
     handled: set[str] = set()
     at, seen = end, -1
-    while seen != place:
-        seen = place = _before_undone(events, place)
-        while at > place:
+    while seen != cut_at:
+        seen = cut_at = _before_compensated(events, cut_at)
+        while at > cut_at:
             at -= 1
             if not causes.is_failure(event := events[at]):
                 continue
             if at in blame.handled:
                 handled.add(event.path)
             else:
-                again.add(event.path)
-                place = min(place, opened.get(event.path, place))  # Its token has been used.
-    return _cut_at(events, place, again)._replace(causes=blame.causes, handled=handled)
+                repeated.add(event.path)
+                cut_at = min(cut_at, opened.get(event.path, cut_at))  # Its token has been used.
+    return _cut_at(events, cut_at, repeated)._replace(causes=blame.causes, handled=handled)
 
 
-def _cut_at(events: Sequence[Event], place: int, again: set[str]) -> Cut:
-    """Return the cut at ``place``. The steps in ``again`` restart from their first attempt."""
+def _cut_at(events: Sequence[Event], cut_at: int, repeated: set[str]) -> Cut:
+    """Return the cut at ``cut_at``. The steps in ``repeated`` restart from their first attempt."""
     end = len(events) - 1
-    undone = {path for path, ok in compensated(events[place:end]).items() if ok}
-    anew = again | undone
-    tries = (AttemptFailed, AttemptClaimed, TimerStarted)
+    undone = {path for path, ok in compensated(events[cut_at:end]).items() if ok}
+    restarted = repeated | undone
+    attempt_events = (AttemptFailed, AttemptClaimed, TimerStarted)
     kept = [
         position
-        for position, event in enumerate(events[:place])
-        if not (isinstance(event, tries) and event.path in anew)
-        and not isinstance(event, Remembered)  # `reuse.keep_parts` stores those that are needed.
+        for position, event in enumerate(events[:cut_at])
+        if not (isinstance(event, attempt_events) and event.path in restarted)
+        and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
     ]
-    waiting = open_steps(events[position] for position in kept).keys() - again
-    for position, event in enumerate(events[place:end], place):
+    waiting = open_steps(events[position] for position in kept).keys() - repeated
+    for position, event in enumerate(events[cut_at:end], cut_at):
         if isinstance(event, ChildEnded | CallbackEnded) and event.path in waiting:
             kept.append(position)
-    return Cut(kept, sorted({*range(place, end)} - {*kept}), undone)
+    return Cut(kept, sorted({*range(cut_at, end)} - {*kept}), undone)
 
 
 def has_unknown(failure: Value) -> bool:
@@ -192,41 +194,41 @@ def has_unknown(failure: Value) -> bool:
             return False
 
 
-def _failure(last: RunEnded) -> Value:
+def _failure_name(last: RunEnded) -> Value:
     return last.value[0] if last.status == "failed" and isinstance(last.value, list) else None
 
 
-def _ends(event: Event, steps: Collection[str]) -> bool:
+def _is_end_of(event: Event, steps: Collection[str]) -> bool:
     return isinstance(event, ActivityEnded) and event.path in steps
 
 
-def _before_undone(events: Sequence[Event], place: int) -> int:
-    """Move a cut back from ``place`` until it drops no compensation of a step that it keeps."""
+def _before_compensated(events: Sequence[Event], cut_at: int) -> int:
+    """Move a cut back from ``cut_at`` until it drops no compensation of a step that it keeps."""
     done = {
         event.path: at
         for at, event in reversed([*enumerate(events)])
         if isinstance(event, ActivityEnded)
     }
     for at in range(len(events) - 1, -1, -1):
-        if at < place:
+        if at < cut_at:
             break
         for path, ok in compensated(events[at : at + 1]).items():
-            place = min(place, done.get(path, place)) if ok else place
-    return place
+            cut_at = min(cut_at, done.get(path, cut_at)) if ok else cut_at
+    return cut_at
 
 
-def _unwound(events: Sequence[Event]) -> int:
+def _start_of_compensations(events: Sequence[Event]) -> int:
     """Return the position of the first compensation after the code's own failure; the end if there is none.
 
     Raises `UsageError` if the run did anything else after its compensations, since their cause is then unknown.
     """
     end = len(events) - 1
     undone = compensated(events)
-    place = end
+    cut_at = end
     for position in reversed(range(end if undone else 0)):
         match events[position]:
             case ActivityEnded(path) | StepSkipped(path) if path.startswith(UNDO):
-                place = position
+                cut_at = position
             case ActivityEnded(path, ok=True) if path not in undone:
                 break
             case (
@@ -236,42 +238,44 @@ def _unwound(events: Sequence[Event]) -> int:
                 break
             case _:
                 pass
-    if undone and place == end:
-        first = next((at for at, event in enumerate(events) if _ends(event, undone)), 1)
+    if undone and cut_at == end:
+        first = next((at for at, event in enumerate(events) if _is_end_of(event, undone)), 1)
         raise UsageError(
             f"the workflow itself ended this run, some time after it had taken back `{min(undone)}`, and "
             f"would end it so again. `raftoral fork --at {first}` begins another run from before that; "
             "the policy `retry_failed` starts this one anew"
         )
-    return place
+    return cut_at
 
 
-def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
+def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
     """Return the path of the step to repeat (empty if none), and the position to cut at."""
     end = len(events) - 1
     if last.status != "failed":
-        asked = (place for place, event in enumerate(events) if isinstance(event, CancelRequested))
-        return "", next(asked, end)
+        cancellations = (
+            cut_at for cut_at, event in enumerate(events) if isinstance(event, CancelRequested)
+        )
+        return "", next(cancellations, end)
     failure = _packed(last.value)
-    for place in range(end - 1, -1, -1):
-        event = events[place]
+    for cut_at in range(end - 1, -1, -1):
+        event = events[cut_at]
         if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
             continue
-        if _packed(event.value) != failure and not _may_be(event.value, last.value):
+        if _packed(event.value) != failure and not _matches_encrypted(event.value, last.value):
             continue
         if isinstance(event, CallbackEnded):
             # Its token has been used and its deadline may have passed, so it must be opened again.
             opened = (
-                place
-                for place, other in enumerate(events)
+                cut_at
+                for cut_at, other in enumerate(events)
                 if isinstance(other, CallbackOpened) and other.path == event.path
             )
-            return event.path, next(opened, place)
-        return event.path, place
+            return event.path, next(opened, cut_at)
+        return event.path, cut_at
     return "", end
 
 
-def _may_be(failure: Value, end: Value) -> bool:
+def _matches_encrypted(failure: Value, end: Value) -> bool:
     """Return whether an unencrypted failure, which a group wrote, has the same name as the encrypted ``end``."""
     if not (isinstance(failure, list) and isinstance(end, list)):
         return False

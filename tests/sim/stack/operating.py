@@ -31,7 +31,7 @@ from raftoral.machines import (
     restored_runs,
 )
 from raftoral.machines.commands import JOIN, Grant
-from raftoral.machines.context import found
+from raftoral.machines.context import get_run
 from raftoral.owner.core import RunOwner
 from raftoral.replay.effects.queues import Place
 from raftoral.security.keys import ID_BYTES, KEY_BYTES, KeyRing
@@ -306,7 +306,7 @@ def _ignore_the_queue(_right: object) -> object:
 
 def _grant_lifts_a_pause(right: Any) -> object:
     def lift(step: Any, command: Grant) -> object:
-        return ["ok", lifecycle._release(step, found(step, command.run_id))]
+        return ["ok", lifecycle._release(step, get_run(step, command.run_id))]
 
     return lambda step, handler, command: right(
         step, lift if isinstance(command, Grant) else handler, command
