@@ -38,7 +38,7 @@ def append_events(context: CommandContext, old: Run, run: Run, events: list[byte
     updated = runs.append(context.txn, run, history.in_history(events), context.now)
     if not updated.warned and not is_short(updated.length, updated.size):
         updated = updated._replace(warned=True)
-        text = f"its history has {updated.length:,} events in {updated.size:,} bytes, a quarter of a bound"
+        text = f"its history has {updated.length:,} events in {updated.size:,} bytes, over a quarter of the limit"
         context.events.append(Warned(run.id, text))
     runs.put(context.txn, updated, old)
     context.events.append(Settled(updated, old.length, events))

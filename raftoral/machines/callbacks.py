@@ -77,7 +77,7 @@ def token_of(text: str) -> Token:
                     return token
     except (CorruptionError, Base32Error, ValueError):
         pass
-    raise Refused("unknown_callback", "this is no token of a callback")
+    raise Refused("unknown_callback", "this is not a valid callback token")
 
 
 def _legacy_token(text: str) -> Token:
@@ -171,13 +171,13 @@ def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    value = unpack_canonical(command.value, "what completes a callback")
+    value = unpack_canonical(command.value, "the result of a callback")
     check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
     try:
         history.check(event)
     except CorruptionError:
-        raise UsageError("a failure is a list of a name, a message and a map") from None
+        raise UsageError("a failure must be a list of a name, a message and a map") from None
     if record.outcome == _digest(command.ok, value):
         return ["ok", "seen"]
     _check_pending(run, path, record)
@@ -199,20 +199,28 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     run = runs.find(context.txn, token.run_id)
     record = None if run is None else find(context.txn, run.id, token.path)
     if run is None:
-        raise Refused("unknown_callback", f"run {token.run_id} is not known here, or was forgotten")
-    if record is None or record.token != sha256(text.encode()).digest():
-        if token.generation < run.generation:
-            raise Refused("callback_done", f"run {run.id} began anew and waits for it no longer")
         raise Refused(
             "unknown_callback",
-            f"run {run.id} opened no callback with this token; a token that a history shows lacks its "
-            "secret, so take the one that the workflow handed out",
+            f"run {token.run_id} not found; finished runs are deleted after their retention time",
+        )
+    if record is None or record.token != sha256(text.encode()).digest():
+        if token.generation < run.generation:
+            raise Refused(
+                "callback_done",
+                f"run {run.id} is in a new generation and no longer waits for this callback",
+            )
+        raise Refused(
+            "unknown_callback",
+            f"run {run.id} has no callback with this token; histories show tokens without their "
+            "secret, so use the token that the workflow handed out",
         )
     return run, token.path, record
 
 
 def _check_pending(run: Run, path: str, record: Open) -> None:
     if record.outcome:
-        raise Refused("callback_done", f"callback `{path}` of run {run.id} was completed before")
+        raise Refused("callback_done", f"callback `{path}` of run {run.id} was already completed")
     if not run.live:
-        raise Refused("callback_done", f"run {run.id} has ended and waits for it no longer")
+        raise Refused(
+            "callback_done", f"run {run.id} has ended and no longer waits for this callback"
+        )

@@ -67,7 +67,7 @@ def _add_cause(txn: Transaction, run: Run) -> None:
 
 def _remove_cause(txn: Transaction, run: Run) -> None:
     entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
-    assert entry is not None, "a run that is counted has its cause"
+    assert entry is not None, "a counted run has no stored cause"
     txn.delete(_CAUSE_OF_RUN + run.id.encode())
     txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
     key = _CAUSES + entry[:-8]

@@ -65,7 +65,7 @@ def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, ru
     checkpoints are deleted, and children are closed according to their policy.
     """
     started = history.decode(runs.event(context.txn, run, Position(0)))
-    assert isinstance(started, RunStarted), "it is the first event of each history"
+    assert isinstance(started, RunStarted), "every history starts with RunStarted"
     rules = max(started.rules, starting.checked_rules(rules))
     children.close_all(context, run)
     clear_derived_state(context, run)
@@ -133,7 +133,8 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
     if run.generation < command.generation:
         raise Refused(
             "run_conflict",
-            f"run {run.id} is at generation {run.generation}, not {command.generation}; look at it",
+            f"run {run.id} is at generation {run.generation}, not {command.generation}; "
+            "check its current state",
         )
     if run.live or run.status == COMPLETED:
         raise Refused(
@@ -317,13 +318,15 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
     """Decode the events of a fork, and check that they are a valid prefix of a history."""
     if sum(map(len, command.events)) > FORK_BYTES_MAX:
         raise LimitExceeded(
-            f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, which "
-            "one entry can carry; fork at an earlier position"
+            f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, the "
+            "limit for a fork; fork at an earlier position"
         )
     if not 0 < len(command.events) == command.position < history.HISTORY_EVENTS_MAX:
-        raise UsageError(f"{len(command.events):,} events are not {command.position:,}")
+        raise UsageError(
+            f"cannot fork at position {command.position:,} with {len(command.events):,} events"
+        )
     if len(command.times) not in (0, command.position):
-        raise UsageError(f"{len(command.times):,} times are not {command.position:,}")
+        raise UsageError(f"expected {command.position:,} timestamps, not {len(command.times):,}")
     try:
         events = [history.take(data) for data in command.events]
     except CorruptionError as error:
@@ -331,14 +334,14 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
     ends = (RunStarted, history.ContinuedAsNew, history.RunEnded)
     if not isinstance(events[0], RunStarted) or any(isinstance(each, ends) for each in events[1:]):
         raise UsageError(
-            "a fork takes the events of one generation from its first one on, not its end"
+            "a fork must start with the first event of a generation and stop before its end"
         )
     if events[0].name != command.name:
-        raise UsageError(f"those are events of workflow {events[0].name}, not {command.name}")
+        raise UsageError(f"these events belong to workflow {events[0].name}, not {command.name}")
     for path, opening in truncation.open_steps(events).items():
         what = "child" if isinstance(opening, ChildRequested) else "callback"
         raise UsageError(
             f"{what} `{path}` is open there, and it belongs to run {command.source_id}; fork before "
-            "it was asked for, or after it was done"
+            "it started or after it ended"
         )
     return events

@@ -255,7 +255,7 @@ def add(txn: Transaction, what: str, delta: int) -> int:
     """Add to a counter and return its new value."""
     key = count_key(what)
     count = number_of(txn.get(key)) + delta
-    assert count >= 0, f"fewer than no {what}"
+    assert count >= 0, f"the counter `{what}` is negative"
     txn.put(key, u64(count))
     return count
 

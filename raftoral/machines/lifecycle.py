@@ -128,7 +128,7 @@ def _skip(context: CommandContext, run: Run, command: commands.SkipStep) -> Resu
     path, reason = command.step, check_reason(command.reason)
     if not path.startswith(UNDO):
         raise UsageError(
-            f"only a compensation can be skipped; that of step `{path}` is `{UNDO}{path}`"
+            f"only a compensation can be skipped; the compensation of step `{path}` is `{UNDO}{path}`"
         )
     events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     step_path = path.removeprefix(UNDO)
@@ -136,11 +136,11 @@ def _skip(context: CommandContext, run: Run, command: commands.SkipStep) -> Resu
         isinstance(event, history.ActivityEnded) and event.path == step_path for event in events
     ):
         raise UsageError(
-            f"run {run.id} has not done a step `{step_path}`, so there is nothing to skip"
+            f"run {run.id} has no finished step `{step_path}`, so there is nothing to skip"
         )
     if step_path in truncation.compensated(events):
         raise UsageError(
-            f"run {run.id} does not try `{path}` any more, so there is nothing to skip"
+            f"run {run.id} is no longer attempting `{path}`, so there is nothing to skip"
         )
     append_arrival(context, run, run, history.StepSkipped(path, reason))
     return ["ok", "skipped"]

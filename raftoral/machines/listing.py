@@ -150,6 +150,6 @@ def count_runs(context: CommandContext, command: CountRuns) -> Result:
         txn.put(counters.CURSOR, keys[-1] if len(keys) == limit else counters.ALL)
         for key in keys:
             run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
-            assert run is not None, "an index names a run that is not there"
+            assert run is not None, "an index refers to a missing run"
             counters.add(txn, run, 1)
     return ["ok"]

@@ -88,7 +88,7 @@ def _deliver(
     context: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
 ) -> None:
     if not run.live:
-        raise Refused("run_ended", f"run {run.id} has ended; it takes no more {kind.noun}s")
+        raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
@@ -98,8 +98,8 @@ def _deliver(
     if number - _oldest_number(context.txn, run.id, kind, name, number) >= MAILBOX_MAX:
         raise Refused(
             "limit_exceeded",
-            f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} {kind.noun}s that it has "
-            "not taken; wait until it takes some",
+            f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} unread {kind.noun}s, "
+            "which is the limit; try again when the run has received some",
         )
     context.txn.put(count_key, keyspace.u64(number + 1))
     context.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
@@ -143,7 +143,7 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     context.txn.delete(key)
     record = [name, unpack_record(waiting)[1], command.reason[:REASON_LENGTH_MAX], context.now]
     context.txn.put(_aside_prefix(run.id) + command.signal_id.encode(), pack_record(record))
-    text = f"signal {name} ({command.signal_id}) does not fit and was set aside: {command.reason}"
+    text = f"signal {name} ({command.signal_id}) is invalid and was set aside: {command.reason}"
     context.events += [Warned(run.id, text), Signalled(run.id, name)]
     return ["ok", "aside"]
 

@@ -418,7 +418,7 @@ class Management:
                     return ["ok"], ()
                 case commands.UseCodec(mark):
                     if codec_mark(txn) not in (b"", mark):
-                        why = "this cluster has other keys; start the node with its key file"
+                        why = "this cluster uses different encryption keys; start the node with its key file"
                         return ["refused", "codec_failed", why], ()
                     txn.put(CODEC, mark)
                     return ["ok"], ()
@@ -453,8 +453,8 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
         if formed[1] == count:
             return ["ok", formed[0]], ()
         raise UsageError(
-            f"this cluster was formed with {formed[1]} execution groups, which is fixed; "
-            f"it cannot have {count}. Leave --groups out"
+            f"this cluster was created with {formed[1]} execution groups, and that number "
+            f"cannot be changed to {count}; omit --groups"
         )
     if not 1 <= count <= GROUPS_MAX:
         raise UsageError(f"a cluster has 1 to {GROUPS_MAX} execution groups, not {count}")
@@ -471,7 +471,7 @@ def check_replicas(count: object) -> None:
     """Raise `UsageError` unless a cluster can have this number of replicas."""
     if not isinstance(count, int) or count not in REPLICA_COUNTS:
         raise UsageError(
-            f"replicas is 3, which survives one failure, or 5, which survives two; not {count!r:.40}"
+            f"replicas must be 3, which survives one failure, or 5, which survives two; not {count!r:.40}"
         )
 
 
@@ -485,9 +485,9 @@ def _put_replicas(txn: Transaction, count: int) -> None:
 
 def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, Sequence[Event]]:
     if command.format > NEWEST:
-        raise ReleaseTooOld(f"what release {command.release} brought")
+        raise ReleaseTooOld(f"a switch to the format of release {command.release}")
     if not {each.id for each in nodes(txn)} <= {*command.nodes}:
-        return ["refused", "stale", "another node has joined meanwhile; try again"], ()
+        return ["refused", "stale", "another node has joined in the meantime; try again"], ()
     _put_format(txn, command.format)
     return ["ok"], (TopologyChanged(),)
 
@@ -502,7 +502,7 @@ def _put_format(txn: Transaction, number: int) -> None:
 def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequence[Event]]:
     """Assign the next node id, and add the node to every group with a vacancy, or to some as a learner."""
     if not command.nonce:
-        raise UsageError("a joining node brings a nonce, so that it may ask again")
+        raise UsageError("a joining node must send a nonce, so that its request can be repeated")
     joined = txn.get(b"j/" + command.nonce.encode())
     if joined is not None:
         node_id = NodeId(int.from_bytes(joined, "big"))
@@ -566,7 +566,7 @@ def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
         return any(not each.in_memory for each in remaining)
     if not former.in_memory:
         raise UsageError(
-            f"this node would take the place of node {former.id} ({former.name}), which has a data "
+            f"this node would replace node {former.id} ({former.name}), which has a data "
             f"folder; start it with --data, or run `raftoral nodes remove {former.id}` first"
         )
     return former.learns
@@ -672,7 +672,11 @@ def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
 def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
     reported = placed(txn, command.group)
     if reported is None or reported[0] != command.index or command.node in reported[1]:
-        return ["refused", "stale", f"group {command.group} has told of other members since"], ()
+        return [
+            "refused",
+            "stale",
+            f"group {command.group} has since reported different members",
+        ], ()
     out = [each for each in moved_out(txn, command.group) if each != command.node]
     _put_moved_out(txn, command.group, out)
     return ["ok"], ()
@@ -691,8 +695,8 @@ def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result
     if may_vote(txn) == [command.node]:
         last = "that stays" if staying(txn) == [command.node] else "that votes"
         raise UsageError(
-            f"node {command.node} is the last one {last}, and a cluster needs one; to give the "
-            "cluster up, stop it and delete its data folder"
+            f"node {command.node} is the last one {last}, and a cluster needs one; to "
+            "discard the cluster, stop the node and delete its data folder"
         )
     after = after_removal(txn, command.node, command.living)
     del after[MANAGEMENT]
@@ -719,7 +723,7 @@ def _record_placement(txn: Transaction, command: commands.Placed) -> tuple[Resul
         raise UsageError(f"no execution group {command.group} is in the cluster")
     reported = placed(txn, command.group)
     if reported is not None and command.index <= reported[0]:
-        return ["refused", "stale", "the members of a later index are known"], ()
+        return ["refused", "stale", "a newer report of the members is stored"], ()
     record = pack_record([command.index, sorted(set(command.members))])
     txn.put(b"a/" + command.group.to_bytes(4, "big"), record)
     return ["ok"], ()
@@ -731,7 +735,7 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
     key = node_id.to_bytes(4, "big")
     record = txn.get(b"n/" + key)
     if record is None or node_id not in leaving(txn) or is_placed(txn, node_id):
-        return ["refused", "stale", f"node {node_id} is in a group, or is not to leave"], ()
+        return ["refused", "stale", f"node {node_id} is still in a group, or is not leaving"], ()
     txn.put(b"x/" + key, record)
     txn.delete(b"n/" + key)
     txn.delete(b"q/" + key)

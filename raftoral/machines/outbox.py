@@ -127,7 +127,7 @@ def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> N
         _post_close(context, run_id, policy)
         return
     begin = _decode(data)
-    assert isinstance(begin, Begin), "a run is begun by another message"
+    assert isinstance(begin, Begin), "this message does not start a run"
     context.txn.put(key, encode(replace(begin, then=policy)))
 
 

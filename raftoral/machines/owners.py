@@ -219,7 +219,7 @@ def _assign(
     ``lost`` means that the previous owner's attempts in flight are lost.
     """
     run = runs.find(context.txn, run_id)
-    assert run is not None, "an index names a run that is not there"
+    assert run is not None, "an index refers to a missing run"
     loss_times, planned = losses(context.txn, run), planned_losses(context.txn, run)
     if lost:
         now = Millis(max(context.now, loss_times[-1] + 1)) if loss_times else context.now

@@ -66,7 +66,7 @@ def next_move(
         or finder.spread_zones()
         or finder.balance()
     )
-    return plan or Plan(None, "the places are spread as evenly as they can be")
+    return plan or Plan(None, "the replicas are spread as evenly as possible")
 
 
 def replica_counts(reader: Reader, responsive: Collection[NodeId]) -> Counter[NodeId]:
@@ -111,7 +111,7 @@ def _revert_move(
     for unresponsive in sorted({*members} - {*responsive}):
         for before in management.moved_out(reader, group):
             if before in responsive and management.may_enter(reader, group, before):
-                why = f"node {unresponsive} was to come into group {group} and does not answer"
+                why = f"node {unresponsive} was being added to group {group} and does not respond"
                 return Plan(MoveMember(group, unresponsive, before), why)
     return None
 
@@ -156,7 +156,7 @@ class _MoveFinder:
                 candidates = [into for into in self._ranked if self._can_move(group, out, into)]
                 if out not in self._load and candidates:
                     into = max(candidates, key=lambda each: self._zone_gain(group, out, each))
-                    why = f"node {out} is in group {group} and has not answered for long"
+                    why = f"node {out} is in group {group} and has not responded for a long time"
                     return Plan(MoveMember(group, out, into), why)
         return None
 
@@ -169,7 +169,7 @@ class _MoveFinder:
             for into in self._ranked:
                 for out in [node for node in reversed(self._ranked) if node in members]:
                     if self._can_move(group, out, into) and self._zone_gain(group, out, into) > 0:
-                        why = f"group {group} is in {self._zone_count(members)} zones, and can be in more"
+                        why = f"group {group} spans {self._zone_count(members)} zones and could span more"
                         return Plan(MoveMember(group, out, into), why)
         return None
 
@@ -182,7 +182,7 @@ class _MoveFinder:
                     break
                 for group in self._groups:
                     if self._can_move(group, out, into) and self._zone_gain(group, out, into) >= 0:
-                        why = f"node {out} has {load[out]} places, node {into} has {load[into]}"
+                        why = f"node {out} has {load[out]} replicas, node {into} has {load[into]}"
                         return Plan(MoveMember(group, out, into), why)
         return None
 

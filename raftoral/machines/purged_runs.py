@@ -88,11 +88,17 @@ def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:
     """Return the error code and message for a run that has no record."""
     tombstone = find(reader, run_id)
     if tombstone is None:
-        return "unknown_run", f"no run is called {run_id!r} (or it was forgotten after its time)"
+        return (
+            "unknown_run",
+            f"run {run_id!r} not found; finished runs are deleted after their retention time",
+        )
     return absence_of(run_id, tombstone)
 
 
 def absence_of(run_id: RunId, tombstone: Removed) -> tuple[str, str]:
     """Return the error code and message for a purged run."""
     about = f"run {run_id} has ended ({tombstone.status})"
-    return "result_expired", f"{about}; its history and result were removed after their time"
+    return (
+        "result_expired",
+        f"{about}; its history and result were deleted after their retention time",
+    )

@@ -199,7 +199,7 @@ def _remove_call(context: CommandContext, session: str, number: int) -> str:
         return ""
     ticket = _Ticket(*unpack_record(data))
     queue = find(context.txn, ticket.queue)
-    assert queue is not None, "a call waits in a queue that is not there"
+    assert queue is not None, "a call refers to a missing queue"
     if held:
         context.txn.delete(_HELD + call)
         queue = queue._replace(held=queue.held - 1)

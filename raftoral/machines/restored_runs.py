@@ -33,7 +33,7 @@ def mark_runs(txn: Transaction) -> Iterator[None]:
     while keys := [key for key, _ in islice(txn.scan(keyspace.LIVE, start), BATCH)]:
         for key in keys:
             run = runs.find(txn, RunId(key.removeprefix(keyspace.LIVE).decode()))
-            assert run is not None, "an index names a run that is not there"
+            assert run is not None, "an index refers to a missing run"
             runs.put(txn, run._replace(restored=True), run)
         start = keys[-1] + b"\0"
         yield

@@ -92,7 +92,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
 def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
     """Delete one generation's history, and the whole run if it is the last; return the number of keys deleted."""
     run = runs.find(context.txn, run_id)
-    assert run is not None, "an index names a run that is not there"
+    assert run is not None, "an index refers to a missing run"
     if run.generation != generation:
         return 1 + _delete_prefix(
             context.txn, keyspace.history_prefix(run_id, generation), limit - 1

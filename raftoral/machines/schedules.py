@@ -152,12 +152,14 @@ def put(context: CommandContext, command: commands.PutSchedule) -> Result:
         raise Refused(
             "schedule_conflict",
             f"schedule {command.schedule} "
-            + ("is not there" if existing is None else f"exists, at revision {existing.revision}")
-            + f", so nothing was put in place of revision {command.instead_of}; look at it first",
+            + ("does not exist" if existing is None else f"exists, at revision {existing.revision}")
+            + f", so revision {command.instead_of} was not replaced; check its current state first",
         )
     new = existing or Schedule(command.schedule, b"", Index(0), NEVER)
     if existing is None and keyspace.add(context.txn, "schedules", 1) > SCHEDULES_MAX:
-        raise LimitExceeded(f"the group has {SCHEDULES_MAX:,} schedules, its bound; drop some")
+        raise LimitExceeded(
+            f"the group has {SCHEDULES_MAX:,} schedules, which is the limit; drop some"
+        )
     new = replace(
         new,
         spec=command.spec,
@@ -222,7 +224,7 @@ def backfill(context: CommandContext, command: commands.Backfill) -> Result:
         raise _revision_conflict(existing)
     _check_count(command.times)
     if not all(0 < at <= DUE_MAX for at in command.times):
-        raise UsageError("a run of a schedule belongs to a time before the year 10000")
+        raise UsageError("a backfill time must be after 1970-01-01 and before the year 10000")
     outbox.check_capacity(context.txn)
     new = replace(existing, revision=context.index)
     for at in command.times:
@@ -241,7 +243,7 @@ def backfill(context: CommandContext, command: commands.Backfill) -> Result:
 def _check_count(started: Sized) -> None:
     if len(started) > BACKFILL_MAX:
         raise LimitExceeded(
-            f"{len(started):,} runs at once; backfill at most {BACKFILL_MAX:,}, in parts"
+            f"cannot backfill {len(started):,} runs in one request; the limit is {BACKFILL_MAX:,}"
         )
 
 
@@ -250,7 +252,7 @@ def _track(
 ) -> None:
     """Make the overlap rule count a run until it ends."""
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
-        raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
+        raise UsageError(f"run {run_id} does not belong to schedule {schedule.id}")
     if run_id != schedule.current:
         scheduled_runs.add(context, schedule.id, RunId(run_id), start_message)
     elif not start_message:
@@ -426,23 +428,23 @@ def _check_spec(data: bytes) -> Spec:
     if [type(value) for value in values] != _SPEC_TYPES:
         raise UsageError("these bytes hold no schedule")
     if any(isinstance(value, int) and not 0 <= value <= DUE_MAX for value in values):
-        raise UsageError("the times and the version of a schedule are not negative, nor endless")
+        raise UsageError("a time or the version of this schedule is negative or too large")
     spec = Spec(*values)
     if spec.overlap not in OVERLAPS:
-        raise UsageError(f"an overlap is one of {', '.join(OVERLAPS)}, not {spec.overlap!r:.40}")
+        raise UsageError(f"overlap must be one of {', '.join(OVERLAPS)}, not {spec.overlap!r:.40}")
     if max(len(spec.when), len(spec.zone), len(spec.name)) > TEXT_LENGTH_MAX:
         raise UsageError(f"name, times and zone have at most {TEXT_LENGTH_MAX} characters each")
     if not isinstance(
         unpack_canonical(spec.input, "the input of a schedule"), list | dict | Sealed
     ):
-        raise UsageError("the input of a schedule is a list by position or a map by name")
+        raise UsageError("the input of a schedule must be a list (by position) or a map (by name)")
     return spec
 
 
 def _checked_next_time(spec: Spec, at: Millis) -> Millis:
     """Validate a schedule's next time; return it, or `NEVER` if it is past the schedule's end."""
     if at > DUE_MAX or 0 < at < spec.start_at:
-        raise UsageError("the next time of a schedule is from its start on")
+        raise UsageError("the next time of a schedule must be between its start and the year 10000")
     return NEVER if spec.end_at and at > spec.end_at else at
 
 
@@ -464,14 +466,15 @@ def _decode(schedule: str, data: bytes) -> Schedule:
 
 def _revision_conflict(existing: Schedule) -> Refused:
     return Refused(
-        "schedule_conflict", f"schedule {existing.id} is at revision {existing.revision} by now"
+        "schedule_conflict",
+        f"schedule {existing.id} has changed; it is now at revision {existing.revision}",
     )
 
 
 def _get_schedule(reader: Reader, schedule: str) -> Schedule:
     existing = find(reader, schedule)
     if existing is None:
-        raise Refused("unknown_schedule", f"no schedule is called {schedule!r:.200}")
+        raise Refused("unknown_schedule", f"schedule {schedule!r:.200} not found")
     return existing
 
 

@@ -42,8 +42,8 @@ def put(context: CommandContext, run: Run, path: str, value: Value) -> None:
     _drop(context.txn, run, path)
     if len(data) > VALUE_BYTES_MAX:
         text = (
-            f"cell {path} takes {len(data):,} bytes and at most {VALUE_BYTES_MAX:,} are searched, "
-            "so lists do not find it by this value"
+            f"checkpoint {path} takes {len(data):,} bytes and at most {VALUE_BYTES_MAX:,} are indexed, "
+            "so filters cannot find the run by this value"
         )
         context.events.append(Warned(run.id, text))
         return

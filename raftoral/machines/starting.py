@@ -137,7 +137,7 @@ def id_reserved(run_id: RunId, tombstone: Removed, *, same: bool) -> Refused:
     """Return the refusal for a start with a purged run's id. ``same``: it has that run's workflow and input."""
     code, message = purged_runs.absence_of(run_id, tombstone)
     retry_hint = "" if tombstone.status == COMPLETED else ", or the policy `retry_failed`"
-    advice = f"{message}. Its id stays taken for a while; use another one{retry_hint}"
+    advice = f"{message}. Its id stays reserved for a while; use another id{retry_hint}"
     return Refused(code if same else "run_conflict", advice)
 
 
@@ -242,7 +242,7 @@ def join(
         run = run._replace(parent=command.parent)
         if not run.live and (not run.untold or run.parent != existing.parent):
             last = history.decode(runs.last_event(context.txn, run))
-            assert isinstance(last, RunEnded), "a run that has ended has an end"
+            assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
             run = children.report_end(context, run, last)
     if run != existing:
         runs.put(context.txn, run, existing)

@@ -69,7 +69,7 @@ def add(txn: Transaction, now: int, command: AddToken) -> None:
     if existing is None:
         _put(txn, new)
     elif existing.digest != new.digest:
-        raise UsageError("another token has the same id; make a new one")
+        raise UsageError("another token has the same id; create a new one")
 
 
 def revoke(txn: Transaction, command: Revoke) -> None:

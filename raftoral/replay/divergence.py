@@ -43,6 +43,7 @@ TEXT_COLUMNS: Final = 36
 """Display limits: differing values listed, missing steps listed, and the width of a step in the table."""
 
 _KINDS: Final = {"set": "checkpoint", "branches": "group of branches", "child": "call"}
+_VERBS: Final = {"set": "set", "receive": "wait for", "update": "wait for"}
 _TIMERS: Final = frozenset({"sleep", "receive", "compute"})
 
 
@@ -175,14 +176,15 @@ def _diagnose(
     """Return the cause, explanation and differing values, given one branch's steps from the divergence on."""
     was = old[0]
     if not new:
-        return "removed", f"{_label(was)} is not here any more", []
+        return "removed", f"the code no longer has {_label(was)} here", []
     now = new[0]
     if was.name == now.name:
         return _diagnose_change(was, now)
     if now.path == END:
         return "returned", f"the code ends here ({now.text}), before {_label(was)}", []
     if was.path == END:
-        return "goes on", f"the code goes on with {_label(now)} where the run had ended", []
+        action = f"{_VERBS.get(now.kind, 'run')} {_label(now)}"
+        return "goes on", f"the recorded run ended here; this code would {action} next", []
     later = {step.name for step in new[1:]}
     recorded_later = {step.name: step for step in old[1:]}
     if now.name in recorded_later and _same_arguments(recorded_later[now.name], now):
@@ -196,7 +198,7 @@ def _diagnose(
         if len(missing) > NAMES_MAX:
             names += f" and {len(missing) - NAMES_MAX} more"
         verb = f"{'is' if len(missing) < 2 else 'are'} gone{'' if ended else ', or come later'}"
-        return "removed", f"{names} {verb}: the code goes from there to {_label(now)}", []
+        return "removed", f"{names} {verb}: the code skips to {_label(now)}", []
     if was.name not in yielded_names and was.kind == now.kind and was.arguments is not None:
         if _same_arguments(was, now):
             return "renamed", f"{_label(was)} is called {_label(now)} now", []
@@ -213,15 +215,18 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
         return "kind", f"{message} and is a {_KINDS.get(now.kind, now.kind)} now", []
     differences = _differences(was, now)
     if was.path == END:
-        return "returned", "the code ends in something else", differences
+        return "returned", "the code ends with a different result", differences
     if was.kind == "compute":
         before, after = unpack(was.arguments), unpack(now.arguments)
         if isinstance(before, list) and isinstance(after, list) and before[0] != after[0]:
             message = f"{_label(was)} called {before[0]!s}, and calls {after[0]!s} now"
             return "arguments", message, differences
-        return "arguments", f"{_label(was)} is called with other arguments", differences
-    others = {"child": "is called with another input", "branches": "has other branches"}
-    message = others.get(was.kind, "has another value")
+        return "arguments", f"{_label(was)} is called with different arguments", differences
+    others = {
+        "child": "is called with a different input",
+        "branches": "has a different number of branches",
+    }
+    message = others.get(was.kind, "has a different value")
     return "arguments", f"{_label(was)} {message}", differences
 
 
@@ -326,14 +331,14 @@ def render(divergence: Divergence) -> list[str]:
     widths = [max(len(row[n]) for row in cells) for n in range(3)]
     lines = [divergence.words, *(f"  {one}" for one in divergence.differences), ""]
     if first:
-        lines.append(f"  {_steps_text(first)} before")
+        lines.append(f"  {_steps_text(first, 'earlier')}")
     for index, (number, old, new, location) in enumerate(cells):
         here = "> " if index == divergence.at - first + 1 else "  "
         text = f"{here}{number.rjust(widths[0])}  {old.ljust(widths[1])}  {new.ljust(widths[2])}"
         lines.append(f"{text}  {location}".rstrip())
     hidden = len(divergence.rows) - first - len(shown)
     if hidden > 0:
-        lines.append(f"  {_steps_text(hidden)} more")
+        lines.append(f"  {_steps_text(hidden, 'more')}")
     return lines
 
 
@@ -346,8 +351,8 @@ def _columns(row: Row, ended: bool) -> tuple[str, str, str, str]:
     return number, text, mark, _location(new.line)
 
 
-def _steps_text(steps: int) -> str:
-    return f"{steps} step" if steps == 1 else f"{steps} steps"
+def _steps_text(count: int, adjective: str) -> str:
+    return f"{count} {adjective} step" if count == 1 else f"{count} {adjective} steps"
 
 
 def _shorten(text: str) -> str:

@@ -657,6 +657,6 @@ def undone_otherwise(old: Replay, new: Replay) -> str:
     now = new.compensations()
     for path, call in old.compensations().items():
         if path not in now or bare(now[path]) != bare(call):
-            how = "in another way" if path in now else "no more"
-            return f"step `{path}` is done, and the new code would undo it {how}"
+            how = "compensate it differently" if path in now else "no longer compensate it"
+            return f"step `{path}` is done, and the new code would {how}"
     return ""

@@ -73,5 +73,5 @@ def test_the_setting_founds_a_cluster_and_a_restart_does_not_change_it(tmp_path)
             assert codes & {"few_replicas", "replicas_differ"} == {"replicas_differ"}
 
     asyncio.run(story())
-    with pytest.raises(UsageError, match="replicas is 3"):
+    with pytest.raises(UsageError, match="replicas must be 3"):
         Node(replicas=4)

@@ -85,7 +85,7 @@ def test_a_format_that_is_too_new_is_no_refusal() -> None:
     """The node has to stop, before it applies what follows in another way than the others."""
     zero = Zero(number=OLDEST)
     zero.apply(commands.UseFormat(NEWEST + 1, "9.1", []))
-    assert zero.events == (Unreadable("what release 9.1 brought"),)
+    assert zero.events == (Unreadable("a switch to the format of release 9.1"),)
 
 
 def test_a_name_is_free_again_as_all_nodes_of_the_cluster_see_it() -> None:

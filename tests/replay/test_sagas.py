@@ -225,7 +225,7 @@ def test_a_compensation_that_never_succeeds_can_be_skipped() -> None:
     gateway.trouble = ["0s", *[LOST] * 5, "1h"]
     one = world(gateway, order, work=NO_STOCK)
     one.start("order")
-    with pytest.raises(UsageError, match="has not done a step `payment`"):
+    with pytest.raises(UsageError, match="has no finished step `payment`"):
         skip(one, "undo/payment")
     one.at("10m", lambda: skip(one, "undo/payment"))
     one.run()
@@ -243,10 +243,10 @@ def test_only_a_compensation_that_is_due_can_be_skipped() -> None:
     one = world(Gateway(), order, work=Takes("1h", "sent"))
     one.start("order")
     one.run(until=lambda: len(one.events()) == 2)
-    with pytest.raises(UsageError, match="that of step `payment` is `undo/payment`"):
+    with pytest.raises(UsageError, match="the compensation of step `payment` is `undo/payment`"):
         skip(one, "payment")
     skip(one, "undo/payment")
-    with pytest.raises(UsageError, match="does not try `undo/payment` any more"):
+    with pytest.raises(UsageError, match="is no longer attempting `undo/payment`"):
         skip(one, "undo/payment")
     one.cancel("run")
     one.run()

@@ -180,7 +180,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
         if ended_at >= before and removed >= surplus:
             break
         run = runs.find(txn, run_id)
-        assert run is not None, "an index names a run that is not there"
+        assert run is not None, "an index refers to a missing run"
         search.clear(txn, run)
         runs.remove(txn, run)
         keyspace.clear(txn, keyspace.run_prefix(run_id))

@@ -68,7 +68,7 @@ def _cut(events: list[Event]) -> tuple[list[Event], list[Event]]:
 def _failed_step(events: list[Event]) -> tuple[str, int]:
     """Return the path of the step to repeat, if there is one, and the position to cut at."""
     end, last = len(events) - 1, events[-1]
-    assert isinstance(last, history.RunEnded), "a run that has ended has an end"
+    assert isinstance(last, history.RunEnded), "the history of an ended run lacks RunEnded"
     if last.status != runs.FAILED:
         return "", next((at for at, e in enumerate(events) if isinstance(e, CancelRequested)), end)
     for position in reversed(range(end)):

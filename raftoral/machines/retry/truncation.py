@@ -114,7 +114,7 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends.
     """
     last = events[-1]
-    assert isinstance(last, RunEnded), "a run that has ended has an end"
+    assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
     end = len(events) - 1
     if _failure_name(last) == "CompensationFailed":
         if not all(compensated(events).values()):
