@@ -164,12 +164,12 @@ def _step_of(event: Event) -> Step | None:
             return Step("branches", path, n, f"open {path} with {n} branches")
         case BranchesClosed(path):
             return Step(CLOSED, path, None, f"close {path}")
-        case ChildRequested(path, _, name, version, new_input):
-            arguments = (name, version, new_input)
-            return Step("child", path, arguments, f"call {path} = {name} {short(new_input, 40)}")
-        case ContinuedAsNew(new_input, newest):
-            text = f"restart with {short(new_input)}{' on newest' * newest}"
-            return Step("end", END, ("restart", new_input, newest), text)
+        case ChildRequested(path, _, name, version, run_input):
+            arguments = (name, version, run_input)
+            return Step("child", path, arguments, f"call {path} = {name} {short(run_input, 40)}")
+        case ContinuedAsNew(run_input, newest):
+            text = f"restart with {short(run_input)}{' on newest' * newest}"
+            return Step("end", END, ("restart", run_input, newest), text)
         case RunEnded("terminated"):
             return None
         case RunEnded(status, value):

@@ -166,23 +166,23 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     return _cut_at(events, cut_at, repeated)._replace(causes=blame.causes, handled=handled)
 
 
-def _cut_at(events: Sequence[Event], cut_at: int, repeated: set[str]) -> Cut:
-    """Return the cut at ``cut_at``. The steps in ``repeated`` restart from their first attempt."""
+def _cut_at(events: Sequence[Event], position: int, repeated: set[str]) -> Cut:
+    """Return the cut at ``position``. The steps in ``repeated`` restart from their first attempt."""
     end = len(events) - 1
-    undone = {path for path, ok in compensated(events[cut_at:end]).items() if ok}
+    undone = {path for path, ok in compensated(events[position:end]).items() if ok}
     restarted = repeated | undone
     attempt_events = (AttemptFailed, AttemptClaimed, TimerStarted)
     kept = [
-        position
-        for position, event in enumerate(events[:cut_at])
+        at
+        for at, event in enumerate(events[:position])
         if not (isinstance(event, attempt_events) and event.path in restarted)
         and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
     ]
-    waiting = open_steps(events[position] for position in kept).keys() - repeated
-    for position, event in enumerate(events[cut_at:end], cut_at):
+    waiting = open_steps(events[at] for at in kept).keys() - repeated
+    for at, event in enumerate(events[position:end], position):
         if isinstance(event, ChildEnded | CallbackEnded) and event.path in waiting:
-            kept.append(position)
-    return Cut(kept, sorted({*range(cut_at, end)} - {*kept}), undone)
+            kept.append(at)
+    return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
 
 
 def has_unknown(failure: Value) -> bool:
@@ -253,12 +253,12 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
     end = len(events) - 1
     if last.status != "failed":
         cancellations = (
-            cut_at for cut_at, event in enumerate(events) if isinstance(event, CancelRequested)
+            position for position, event in enumerate(events) if isinstance(event, CancelRequested)
         )
         return "", next(cancellations, end)
     failure = _packed(last.value)
-    for cut_at in range(end - 1, -1, -1):
-        event = events[cut_at]
+    for position in range(end - 1, -1, -1):
+        event = events[position]
         if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
             continue
         if _packed(event.value) != failure and not _matches_encrypted(event.value, last.value):
@@ -266,12 +266,12 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
         if isinstance(event, CallbackEnded):
             # Its token has been used and its deadline may have passed, so it must be opened again.
             opened = (
-                cut_at
-                for cut_at, other in enumerate(events)
+                position
+                for position, other in enumerate(events)
                 if isinstance(other, CallbackOpened) and other.path == event.path
             )
-            return event.path, next(opened, cut_at)
-        return event.path, cut_at
+            return event.path, next(opened, position)
+        return event.path, position
     return "", end
 
 
