@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import keyspace
 from raftoral.replay.describe import step_name
-from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, decode
+from raftoral.replay.history import StepEnd, decode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -77,15 +77,13 @@ def _remove_cause(txn: Transaction, run: Run) -> None:
         txn.delete(key)
 
 
-def failure(
-    reader: Reader, run: Run
-) -> tuple[str, ActivityEnded | ChildEnded | CallbackEnded | None]:
+def failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     name = next(events).value[0]
     for event in islice(events, EVENTS_SEARCHED):
-        has_failed = type(event) in (ActivityEnded, ChildEnded, CallbackEnded) and not event.ok
+        has_failed = isinstance(event, StepEnd) and not event.ok
         if has_failed and name in (event.value[0], "CompensationFailed"):
             return name, event
     return name, None

@@ -8,7 +8,7 @@ retained for as long as that of a finished run.
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, assert_never
 
 from raftoral.codec import bare, pack
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
@@ -40,8 +40,6 @@ from raftoral.replay.history import (
     CancelRequested,
     ChildRequested,
     RunStarted,
-    SignalReceived,
-    UpdateAnswered,
     encode,
 )
 
@@ -179,7 +177,7 @@ def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: 
     times = runs.times(context.txn, run.id)
     cut = truncation.for_retry(old_events, thorough=thorough)
     for event in map(old_events.__getitem__, cut.dropped):
-        if isinstance(event, SignalReceived | UpdateAnswered):
+        if isinstance(event, history.MailReceived):
             mail.restore(context.txn, run.id, event)
     events = [old_events[position] for position in cut.kept]
     dropped = map(old_events.__getitem__, cut.dropped)
@@ -237,6 +235,8 @@ def _renew_limits(context: CommandContext, events: list[Event], times: list[Mill
 def rebuild(context: CommandContext, run: Run, events: Sequence[Event]) -> None:
     """Rebuild the timers, callbacks and searchable checkpoints of a history. Mail and children are not touched."""
     for event in events:
+        if not isinstance(event, history.HasDerivedState):
+            continue
         match event:
             case history.CellSet():
                 event_state.index_checkpoint(context, run, event)
@@ -249,7 +249,7 @@ def rebuild(context: CommandContext, run: Run, events: Sequence[Event]) -> None:
             case history.CallbackEnded():
                 callbacks.record_completed(context.txn, run, event)
             case _:
-                pass
+                assert_never(event)
 
 
 # ------------------------------------------------------------------ fork
@@ -331,7 +331,7 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
         events = [history.take(data) for data in command.events]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
-    ends = (RunStarted, history.ContinuedAsNew, history.RunEnded)
+    ends = (RunStarted, history.GenerationEnd)
     if not isinstance(events[0], RunStarted) or any(isinstance(each, ends) for each in events[1:]):
         raise UsageError(
             "a fork must start with the first event of a generation and stop before its end"

@@ -6,7 +6,7 @@ validated against the state that the preceding events produced.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.machines import callbacks, children, event_state, generations, mail, runs
@@ -81,7 +81,7 @@ def _decode_events(command: commands.Settle) -> list[history.Event]:
     return decoded
 
 
-_LAST: Final = frozenset({RunEnded, history.ContinuedAsNew})
+_LAST: Final = frozenset(get_args(history.GenerationEnd))
 
 
 # ------------------------------------------------------------------ handlers of single events

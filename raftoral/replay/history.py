@@ -366,6 +366,108 @@ Arrival: TypeAlias = (
 )
 Event: TypeAlias = Yielded | Answer | Arrival
 
+
+# ------------------------------------------------------------------ sets of events
+# Each set selects the events that one rule acts on; the rule passes over all others without an error. So
+# tests/replay/test_event_sets.py fails until a new event class is either added to each set or excluded from it.
+#
+# `apply` uses the sets in this first block. Moving an existing class into or out of one needs a new format.
+StepEnd: TypeAlias = ActivityEnded | ChildEnded | CallbackEnded
+"""Ends a step with a result or a failure. A retry looks among these for the cause of a run's end."""
+
+GenerationEnd: TypeAlias = RunEnded | ContinuedAsNew
+"""The last event of a generation. Nothing may follow it, and a fork may not include it."""
+
+MailReceived: TypeAlias = SignalReceived | UpdateAnswered
+"""Removes a message from a mailbox. A retry that drops the event puts the message back."""
+
+ExternalOpened: TypeAlias = ChildRequested | CallbackOpened
+"""Opens a step that is completed from outside the run."""
+
+ExternalResult: TypeAlias = ChildEnded | CallbackEnded
+"""Completes such a step. A retry keeps the event, even after its cut, if the step is open at the cut."""
+
+ExternalClosed: TypeAlias = ChildEnded | CallbackEnded | ChildAbandoned
+"""Closes such a step, with or without a result."""
+
+TimerCleared: TypeAlias = TimerFired | SignalReceived | ActivityEnded
+"""Ends a step that may have a timer, so that a retry or a fork has no time limit to restart for it."""
+
+AttemptState: TypeAlias = AttemptFailed | AttemptClaimed | TimerStarted
+"""Records the attempts or the deadline of a step. A retry drops these for the steps that it repeats."""
+
+BranchProgress: TypeAlias = StepEnd | MailReceived | TimerFired
+"""Shows that a branch made progress. A retry treats a group with a branch that made none as a race."""
+
+ForwardProgress: TypeAlias = ExternalResult | MailReceived | TimerFired | ValueRecorded
+"""Shows that a run continued after its compensations, so that they were not part of its failure."""
+
+HasDerivedState: TypeAlias = (
+    CellSet | TimerStarted | TimerFired | SignalReceived | CallbackOpened | CallbackEnded
+)
+"""Changes state that a retry or a fork rebuilds from the history: timers, callbacks and the search index."""
+
+# The sets in this block only affect diagnostics and tools.
+StartsStep: TypeAlias = (
+    CellSet
+    | Logged
+    | ActivityEnded
+    | AttemptFailed
+    | Remembered
+    | AttemptClaimed
+    | TimerStarted
+    | TimerFired
+    | SignalReceived
+    | UpdateAnswered
+    | ValueRecorded
+    | CallbackOpened
+    | BranchesOpened
+    | BranchesClosed
+    | ChildRequested
+    | ContinuedAsNew
+    | RunEnded
+)
+"""Can be the first event of a step in a divergence report."""
+
+WaitInput: TypeAlias = (
+    AttemptFailed
+    | Remembered
+    | AttemptClaimed
+    | ActivityEnded
+    | TimerStarted
+    | TimerFired
+    | SignalReceived
+    | ValueRecorded
+    | CallbackOpened
+    | CallbackEnded
+    | UpdateAnswered
+    | ChildEnded
+)
+"""Is fed to the wait at its path when code runs past a divergence."""
+
+Interruption: TypeAlias = CancelRequested | StepSkipped | CompensationsRetried | HistoryFull
+"""Is fed in its recorded order, whatever the code waits for, when code runs past a divergence."""
+
+WaitResolved: TypeAlias = StepEnd | MailReceived | TimerFired | ValueRecorded
+"""Marks a step as done in the timeline."""
+
+WithoutLane: TypeAlias = Logged | BranchesOpened | BranchesClosed
+"""Has a path, but no lane in the timeline."""
+
+WithoutSpan: TypeAlias = CellSet | Logged
+"""Has a path, but no OpenTelemetry span of its own."""
+
+KeptInLocalFork: TypeAlias = HistoryFull | StepSkipped | LimitsRenewed
+"""An arrival that a fork in the REPL always repeats."""
+
+MockedOutcome: TypeAlias = AttemptFailed | ActivityEnded | ChildEnded
+"""Becomes one result of a mock when a history is recorded as a test."""
+
+ClockDependent: TypeAlias = ValueRecorded | TimerStarted
+"""Makes a recorded test set its clock to the run's start time."""
+
+
+# ------------------------------------------------------------------ encoding
 _TAGS: Final[dict[type[Event], str]] = {
     RunStarted: "run",
     CellSet: "cell",

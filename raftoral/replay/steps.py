@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict, deque
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftoral.errors import NonDeterminismError
 from raftoral.replay.describe import describe_call
@@ -22,27 +22,24 @@ from raftoral.replay.history import (
     AttemptFailed,
     BranchesClosed,
     BranchesOpened,
-    CallbackEnded,
     CallbackOpened,
-    CancelRequested,
     CellSet,
     ChildAbandoned,
-    ChildEnded,
     ChildRequested,
-    CompensationsRetried,
     ContinuedAsNew,
     Event,
-    HistoryFull,
+    Interruption,
     Logged,
     Remembered,
     RunEnded,
     RunStarted,
     SignalReceived,
-    StepSkipped,
+    StartsStep,
     TimerFired,
     TimerStarted,
     UpdateAnswered,
     ValueRecorded,
+    WaitInput,
     decode,
     encode,
 )
@@ -141,6 +138,8 @@ def _located(step: Step, position: int, count: int, line: str = "") -> Step:
 
 def _step_of(event: Event) -> Step | None:
     """Return the step that an event belongs to; None if the event cannot be the first of a step."""
+    if not isinstance(event, StartsStep):
+        return None
     match event:
         case CellSet(path, value):
             return Step("set", path, value, f"checkpoint {path} = {short(value)}")
@@ -175,7 +174,7 @@ def _step_of(event: Event) -> Step | None:
         case RunEnded(status, value):
             return Step("end", END, (status, _comparable(status, value)), _end_text(status, value))
         case _:
-            return None
+            assert_never(event)
 
 
 def _comparable(status: str, value: Any) -> Any:
@@ -211,27 +210,13 @@ class _Lookahead:
         self._events = events
         self._yielded: defaultdict[tuple[type, str], deque[Event]] = defaultdict(deque)
         for position, event in enumerate(events):
-            match event:
-                case CancelRequested() | StepSkipped() | CompensationsRetried() | HistoryFull():
-                    self._arrivals.append((position, event))
-                case (
-                    AttemptFailed()
-                    | Remembered()
-                    | AttemptClaimed()
-                    | ActivityEnded()
-                    | TimerStarted()
-                    | TimerFired()
-                    | SignalReceived()
-                    | ValueRecorded()
-                    | CallbackOpened()
-                    | CallbackEnded()
-                    | UpdateAnswered()
-                    | ChildEnded()
-                ):
-                    self._answers[event.path].append((position, event))
-                case _:
-                    # Yielded by the code, or irrelevant to it.
-                    self._yielded[type(event), getattr(event, "path", "")].append(event)
+            if isinstance(event, Interruption):
+                self._arrivals.append((position, event))
+            elif isinstance(event, WaitInput):
+                self._answers[event.path].append((position, event))
+            else:
+                # Yielded by the code, or irrelevant to it.
+                self._yielded[type(event), getattr(event, "path", "")].append(event)
 
     def walk(self) -> tuple[list[Step], bool]:
         first = self._events[0] if self._events else None

@@ -19,11 +19,13 @@ from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
     BranchesOpened,
+    BranchProgress,
     CallbackEnded,
     ChildAbandoned,
     ChildEnded,
     ChildRequested,
     SignalReceived,
+    StepEnd,
     TimerFired,
     UpdateAnswered,
 )
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
 
     from raftoral.replay.history import Event
     from raftoral.values import Value
-
-Ended: TypeAlias = ActivityEnded | ChildEnded | CallbackEnded
 
 Lane: TypeAlias = tuple[str, ...]
 """The position of a step among branches: (group, branch) for each enclosing group, flattened, outermost first."""
@@ -47,9 +47,9 @@ class Blame(NamedTuple):
     handled: frozenset[int]
 
 
-def is_failure(event: Event) -> TypeGuard[Ended]:
+def is_failure(event: Event) -> TypeGuard[StepEnd]:
     """Return whether an event is a step's own failure, rather than a compensation's or a cancellation."""
-    failed = isinstance(event, Ended) and not event.ok and not event.path.startswith(UNDO)
+    failed = isinstance(event, StepEnd) and not event.ok and not event.path.startswith(UNDO)
     return failed and not _is_cancellation(event)
 
 
@@ -125,7 +125,7 @@ class _History:
         for event, lane in zip(self._events, self.lanes, strict=True):
             if _is_cancellation(event):
                 races.update(lane[::2])
-            elif isinstance(event, Ended | SignalReceived | UpdateAnswered | TimerFired):
+            elif isinstance(event, BranchProgress):
                 for group, branch in zip(lane[::2], lane[1::2], strict=True):
                     active[group].add(branch)
         return races | {group for group, size in self._sizes.items() if len(active[group]) < size}
@@ -225,11 +225,11 @@ def _are_concurrent(one: Lane, other: Lane) -> bool:
 
 
 def _name(event: Event) -> Value:
-    failed = isinstance(event, Ended) and not event.ok
+    failed = isinstance(event, StepEnd) and not event.ok
     return event.value[0] if failed and isinstance(event.value, list) else None  # type: ignore[union-attr]
 
 
-def _is_in_doubt(event: Ended) -> bool:
+def _is_in_doubt(event: StepEnd) -> bool:
     return not event.ok and outcome_unknown(event.value)
 
 

@@ -5,7 +5,7 @@ The events that are kept must form a history that the code could have produced, 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import bare, pack
 from raftoral.errors import UsageError
@@ -14,22 +14,21 @@ from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
     ActivityEnded,
-    AttemptClaimed,
-    AttemptFailed,
+    AttemptState,
     CallbackEnded,
     CallbackOpened,
     CancelRequested,
-    ChildAbandoned,
-    ChildEnded,
     ChildRequested,
+    ExternalClosed,
+    ExternalOpened,
+    ExternalResult,
+    ForwardProgress,
     Remembered,
     RunEnded,
-    SignalReceived,
+    StepEnd,
     StepSkipped,
-    TimerFired,
+    TimerCleared,
     TimerStarted,
-    UpdateAnswered,
-    ValueRecorded,
     sealed_in,
 )
 
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
 
     from raftoral.replay.history import Event
     from raftoral.values import Value
-
-Opening: TypeAlias = ChildRequested | CallbackOpened
 
 
 class Cut(NamedTuple):
@@ -58,17 +55,15 @@ class Cut(NamedTuple):
     handled: Collection[str] = ()
 
 
-def open_steps(events: Iterable[Event]) -> dict[str, Opening]:
+def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
     """Return the events that opened the awaited children and pending callbacks, by path."""
-    waiting: dict[str, Opening] = {}
+    waiting: dict[str, ExternalOpened] = {}
     for event in events:
-        match event:
-            case ChildRequested(path, detached=False) | CallbackOpened(path):
-                waiting[path] = event
-            case ChildEnded(path) | ChildAbandoned(path) | CallbackEnded(path):
-                waiting.pop(path, None)
-            case _:
-                pass
+        if isinstance(event, ExternalOpened):
+            if not (isinstance(event, ChildRequested) and event.detached):
+                waiting[event.path] = event
+        elif isinstance(event, ExternalClosed):
+            waiting.pop(event.path, None)
     return waiting
 
 
@@ -90,13 +85,10 @@ def has_open_timer(events: Iterable[Event]) -> bool:
     """Return whether any step with a timer is still open."""
     waiting: set[str] = set()
     for event in events:
-        match event:
-            case TimerStarted(path):
-                waiting.add(path)
-            case TimerFired(path) | SignalReceived(path) | ActivityEnded(path):
-                waiting.discard(path)
-            case _:
-                pass
+        if isinstance(event, TimerStarted):
+            waiting.add(event.path)
+        elif isinstance(event, TimerCleared):
+            waiting.discard(event.path)
     return bool(waiting)
 
 
@@ -171,16 +163,15 @@ def _cut_at(events: Sequence[Event], position: int, repeated: set[str]) -> Cut:
     end = len(events) - 1
     undone = {path for path, ok in compensated(events[position:end]).items() if ok}
     restarted = repeated | undone
-    attempt_events = (AttemptFailed, AttemptClaimed, TimerStarted)
     kept = [
         at
         for at, event in enumerate(events[:position])
-        if not (isinstance(event, attempt_events) and event.path in restarted)
+        if not (isinstance(event, AttemptState) and event.path in restarted)
         and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
     ]
     waiting = open_steps(events[at] for at in kept).keys() - repeated
     for at, event in enumerate(events[position:end], position):
-        if isinstance(event, ChildEnded | CallbackEnded) and event.path in waiting:
+        if isinstance(event, ExternalResult) and event.path in waiting:
             kept.append(at)
     return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
 
@@ -231,10 +222,7 @@ def _start_of_compensations(events: Sequence[Event]) -> int:
                 cut_at = position
             case ActivityEnded(path, ok=True) if path not in undone:
                 break
-            case (
-                TimerFired() | SignalReceived() | UpdateAnswered() | ValueRecorded() | ChildEnded()
-                | CallbackEnded()
-            ):  # fmt: skip
+            case event if isinstance(event, ForwardProgress):
                 break
             case _:
                 pass
@@ -259,7 +247,7 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
     failure = _packed(last.value)
     for position in range(end - 1, -1, -1):
         event = events[position]
-        if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
+        if not isinstance(event, StepEnd) or event.ok:
             continue
         if _packed(event.value) != failure and not _matches_encrypted(event.value, last.value):
             continue
