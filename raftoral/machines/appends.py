@@ -1,8 +1,7 @@
-"""How a history grows, and what the end of a run means to all that belongs to it.
+"""Append events to a run's history, enforce its size limits, and end runs.
 
-Owns the bounds of a history and the one place where a run ends. An *arrival* is an event that the
-group itself appends; it makes a settlement that is under way stale, so its owner works it out
-again.
+Every run ends through `mark_ended`. An *arrival* is an event that the group appends itself. It makes any settlement in
+flight stale, so the owner has to build that settlement again.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 
-def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded | None:
-    """Return the end that a run gets instead of events, of ``size`` bytes, for which there is no room.
+def end_if_too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded | None:
+    """Return the `RunEnded` to append instead of ``events`` (``size`` bytes) if they exceed the hard limit.
 
-    A compensation has room always: what was done is taken back however long that takes.
+    The hard limit is twice the normal one. Compensations are exempt, so that a saga can always finish.
     """
     if (
         run.length + len(events) <= 2 * history.HISTORY_EVENTS_MAX
@@ -34,56 +33,54 @@ def too_long(run: Run, events: Sequence[history.Event], size: int) -> RunEnded |
     return RunEnded("terminated", history.too_long())
 
 
-def grow(step: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
-    """Append events to ``old``, which makes it ``run``; store it and emit the events."""
-    grown = runs.append(step.txn, run, history.in_history(events), step.now)
-    if not grown.warned and not is_short(grown.length, grown.size):
-        grown = grown._replace(warned=True)
-        text = (
-            f"its history has {grown.length:,} events in {grown.size:,} bytes, a quarter of a bound"
-        )
-        step.events.append(Warned(run.id, text))
-    runs.put(step.txn, grown, old)
-    step.events.append(Settled(grown, old.length, events))
-    if grown.live and not grown.full and _full(grown):
-        full = grown._replace(full=True)
-        return grow(step, grown, full, [encode(history.HistoryFull())])
-    return grown
+def append_events(context: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
+    """Append ``events`` to ``run``, store it in place of ``old`` and emit `Settled`; return the stored run."""
+    updated = runs.append(context.txn, run, history.in_history(events), context.now)
+    if not updated.warned and not is_short(updated.length, updated.size):
+        updated = updated._replace(warned=True)
+        text = f"its history has {updated.length:,} events in {updated.size:,} bytes, over a quarter of the limit"
+        context.events.append(Warned(run.id, text))
+    runs.put(context.txn, updated, old)
+    context.events.append(Settled(updated, old.length, events))
+    if updated.live and not updated.full and _is_full(updated):
+        full = updated._replace(full=True)
+        return append_events(context, updated, full, [encode(history.HistoryFull())])
+    return updated
 
 
-def _full(run: Run) -> bool:
+def _is_full(run: Run) -> bool:
     return run.length >= history.HISTORY_EVENTS_MAX or run.size >= history.HISTORY_BYTES_MAX
 
 
 def is_short(length: int, size: int) -> bool:
-    """Return whether a history of so many events and bytes is within a quarter of its bounds."""
+    """Return whether a history of ``length`` events and ``size`` bytes is within a quarter of its limits."""
     return 4 * length <= history.HISTORY_EVENTS_MAX and 4 * size <= history.HISTORY_BYTES_MAX
 
 
-def arrive(step: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
-    """Append what reached a live run from outside, however long its history is."""
-    return grow(step, old, run, [encode(event, floats=True)])
+def append_arrival(context: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
+    """Append an external event to a live run, regardless of the history's limits."""
+    return append_events(context, old, run, [encode(event, floats=True)])
 
 
-def finish(step: CommandContext, run: Run, event: RunEnded) -> Run:
-    """End a run by the group itself."""
-    return grow(step, run, ended(step, run, event), [encode(event)])
+def end_run(context: CommandContext, run: Run, event: RunEnded) -> Run:
+    """End a run on the group's initiative, without a settlement from its owner."""
+    return append_events(context, run, mark_ended(context, run, event), [encode(event)])
 
 
-def ended(step: CommandContext, run: Run, event: RunEnded) -> Run:
-    """Return the run as its end leaves it, and clear what only a live run has.
+def mark_ended(context: CommandContext, run: Run, event: RunEnded) -> Run:
+    """Return the run's record as ended, and clear the state that only a live run needs.
 
-    A run that did not complete keeps its mailboxes: retried, it finds what it had not taken.
+    A run that did not complete keeps its mailboxes, so that a retry still receives the unread messages.
     """
     mail = (b"m/", b"u/") if event.status == "completed" else ()
-    keyspace.clear_sections(step.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
-    children.leave_all(step, run)
-    queued_runs.leave(step, run)
-    run = children.tell(step, run, event)
+    keyspace.clear_sections(context.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
+    children.close_all(context, run)
+    queued_runs.release(context, run)
+    run = children.report_end(context, run, event)
     return run._replace(
         status=event.status,
-        ended_at=step.now,
-        ended_age=retention.age(step),
+        ended_at=context.now,
+        ended_age=retention.age(context),
         reason="",
         paused=None,
         user_paused=False,

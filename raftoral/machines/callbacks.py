@@ -1,8 +1,7 @@
-"""Steps that an external system completes with a token: opened, kept alive, completed or timed out.
+"""Callbacks: steps that an external system completes by presenting a token.
 
-A token names its run and step and holds a secret, so its holder can complete that step and no
-other. The rule it keeps: a callback is completed once; the same completion again is
-accepted, another one is rejected.
+A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A
+callback is completed only once: repeating the same completion succeeds, and a different one is rejected.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ from raftoral.codec import bare, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, RunId
 from raftoral.machines import keyspace, runs
-from raftoral.machines.appends import arrive
-from raftoral.machines.context import Refused, canonical, check_sealed
+from raftoral.machines.appends import append_arrival
+from raftoral.machines.context import Refused, check_sealed, unpack_canonical
 from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX
 
@@ -33,14 +32,14 @@ if TYPE_CHECKING:
 
 SECRET_BYTES: Final = 16
 
-TIMEOUT, SILENCE = "Timeout", "HeartbeatTimeout"
-"""The names of the failures that an owner may settle a callback with."""
+TIMEOUT, HEARTBEAT_TIMEOUT = "Timeout", "HeartbeatTimeout"
+"""The names of the only failures with which an owner may settle a callback."""
 
 
 # ------------------------------------------------------------------ tokens
 @dataclass(frozen=True, slots=True)
 class Token:
-    """What a token says; ``secret`` has 16 random bytes."""
+    """The contents of a callback token. ``secret`` is 16 random bytes."""
 
     run_id: RunId
     generation: int
@@ -48,44 +47,44 @@ class Token:
     secret: bytes
 
     def encode(self) -> str:
-        """Return the token as text of small letters and digits.
+        """Return the token as a string of lower-case letters and digits.
 
-        It begins with ``rcb9``, and a ``9``, which base32 does not have, stands before the secret. So
-        `history.without_secrets` finds tokens wherever they are.
+        It starts with ``rcb9``, and another ``9`` (not a base32 digit) precedes the secret. This lets
+        `history.without_secrets` find tokens anywhere in a value.
         """
-        return f"rcb9{_text(pack_record([self.run_id, self.generation, self.path]))}9{_text(self.secret)}"
+        return f"rcb9{_to_base32(pack_record([self.run_id, self.generation, self.path]))}9{_to_base32(self.secret)}"
 
 
-def _text(data: bytes) -> str:
+def _to_base32(data: bytes) -> str:
     return b32encode(data).decode().rstrip("=").lower()
 
 
-def _bytes(text: str) -> bytes:
+def _from_base32(text: str) -> bytes:
     return b32decode(text.upper() + "=" * (-len(text) % 8))
 
 
 def token_of(text: str) -> Token:
-    """Return what a token says; `Refused` if it is not valid."""
+    """Parse a token; raise `Refused` if it is invalid."""
     try:
         if "9" not in text:
             return _legacy_token(text)
         _, head, secret = text.split("9")
-        match unpack_record(_bytes(head)):
+        match unpack_record(_from_base32(head)):
             case [str(run_id), int(generation), str(path)] if type(generation) is int:
-                token = Token(RunId(run_id), generation, path, _bytes(secret))
-                # One callback has one token: what only decodes to the same is another text.
+                token = Token(RunId(run_id), generation, path, _from_base32(secret))
+                # Accept only the canonical spelling, so that each callback has exactly one token.
                 if token.encode() == text and len(token.secret) == SECRET_BYTES:
                     return token
     except (CorruptionError, Base32Error, ValueError):
         pass
-    raise Refused("unknown_callback", "this is no token of a callback")
+    raise Refused("unknown_callback", "this is not a valid callback token")
 
 
 def _legacy_token(text: str) -> Token:
-    """Return what a token of commit a8fbda7 says, which is one record with the secret inside."""
-    match unpack_record(data := _bytes(text)):
+    """Parse a token of commit a8fbda7: a single record that includes the secret."""
+    match unpack_record(data := _from_base32(text)):
         case [str(run_id), int(generation), str(path), bytes(secret)] if (
-            type(generation) is int and len(secret) == SECRET_BYTES and _text(data) == text
+            type(generation) is int and len(secret) == SECRET_BYTES and _to_base32(data) == text
         ):
             return Token(RunId(run_id), generation, path, secret)
         case _:
@@ -95,10 +94,10 @@ def _legacy_token(text: str) -> Token:
 # ------------------------------------------------------------------ records
 @dataclass(frozen=True, slots=True)
 class Open:
-    """A callback as its group keeps it.
+    """The stored state of a callback.
 
-    ``due`` and ``beat`` are its limits, 0 for none, ``beaten_at`` when its holder was last heard of.
-    ``outcome`` is the digest of what it was completed with, empty while it waits.
+    ``due`` is its deadline and ``beat`` its heartbeat timeout; 0 means none. ``beaten_at`` is the time of the
+    last heartbeat. ``outcome`` is the digest of its completion, or empty while it is pending.
     """
 
     token: bytes
@@ -108,16 +107,16 @@ class Open:
     outcome: bytes = b""
 
     def overdue(self, now: Millis) -> str:
-        """Return the name of the failure that it is due for, empty for none."""
+        """Return the name of the timeout that has expired at ``now``, or an empty string."""
         if self.due and now >= self.due:
             return TIMEOUT
         if self.beat and now >= self.beaten_at + self.beat:
-            return SILENCE
+            return HEARTBEAT_TIMEOUT
         return ""
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> Open | None:
-    """Return the callback of a step, done or not; None if it was never opened."""
+    """Return a step's callback, pending or completed; None if it was never opened."""
     data = reader.get(keyspace.callback_key(run_id, path))
     return None if data is None else Open(*unpack_record(data))
 
@@ -130,90 +129,98 @@ def _digest(ok: bool, value: Value) -> bytes:
     return sha256(bare(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))).digest()
 
 
-def note_opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
-    """Keep a callback that stands in a history."""
-    record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, step.now)
-    _put(step.txn, run.id, event.path, record)
+def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
+    """Store the record for a `CallbackOpened` event."""
+    record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, context.now)
+    _put(context.txn, run.id, event.path, record)
 
 
-def note_done(txn: Transaction, run: Run, event: CallbackEnded) -> None:
-    """Keep what a callback was completed with, so that the same again is known."""
+def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
+    """Store the digest of a callback's completion, so that a duplicate can be recognized."""
     record = find(txn, run.id, event.path)
     if record is not None:
         _put(txn, run.id, event.path, replace(record, outcome=_digest(event.ok, event.value)))
 
 
-# ------------------------------------------------------------------ the owner's side
-def opened(step: CommandContext, run: Run, event: CallbackOpened) -> None:
-    """Open a callback; its token has to be one of this very step."""
+# ------------------------------------------------------------------ commands from the owner
+def open_callback(context: CommandContext, run: Run, event: CallbackOpened) -> None:
+    """Open a callback, after checking that the token belongs to this step."""
     token = token_of(event.token)
     if (token.run_id, token.generation, token.path) != (run.id, run.generation, event.path):
         raise UsageError(f"the token of `{event.path}` belongs to another step")
-    if find(step.txn, run.id, event.path) is not None:
+    if find(context.txn, run.id, event.path) is not None:
         raise UsageError(f"the callback `{event.path}` was opened before")
-    note_opened(step, run, event)
+    record_opened(context, run, event)
 
 
-def timed_out(step: CommandContext, run: Run, event: CallbackEnded) -> None:
-    """Complete a callback because its time is up; the group looks whether it is."""
-    record = find(step.txn, run.id, event.path)
+def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
+    """Fail a callback with a timeout, after checking on the group's clock that it has expired."""
+    record = find(context.txn, run.id, event.path)
     if record is None or record.outcome:
         raise Refused("stale", f"no callback `{event.path}` waits")
     match event.value:
-        case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, SILENCE):
-            if record.overdue(step.now) != name:
+        case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, HEARTBEAT_TIMEOUT):
+            if record.overdue(context.now) != name:
                 raise Refused("early", f"callback `{event.path}` is not due for {name}")
         case _:
             raise UsageError("an owner completes a callback only because its time is up")
-    note_done(step.txn, run, event)
+    record_completed(context.txn, run, event)
 
 
-# ------------------------------------------------------------------ the holder's side
-def complete(step: CommandContext, command: commands.CompleteCallback) -> Result:
-    """Complete a callback, once."""
-    run, path, record = _of_token(step, command.token)
-    value = canonical(command.value, "what completes a callback")
+# ------------------------------------------------------------------ commands from the token's holder
+def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
+    """Complete a callback. A duplicate of the same completion changes nothing."""
+    run, path, record = _find_by_token(context, command.token)
+    value = unpack_canonical(command.value, "the result of a callback")
     check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
     try:
         history.check(event)
     except CorruptionError:
-        raise UsageError("a failure is a list of a name, a message and a map") from None
+        raise UsageError("a failure must be a list of a name, a message and a map") from None
     if record.outcome == _digest(command.ok, value):
         return ["ok", "seen"]
-    _check_waits(run, path, record)
-    note_done(step.txn, run, event)
-    arrive(step, run, run, event)
+    _check_pending(run, path, record)
+    record_completed(context.txn, run, event)
+    append_arrival(context, run, run, event)
     return ["ok", "completed"]
 
 
-def beat(step: CommandContext, command: commands.BeatCallback) -> Result:
-    """Note that the holder of a token was heard of."""
-    run, path, record = _of_token(step, command.token)
-    _check_waits(run, path, record)
-    _put(step.txn, run.id, path, replace(record, beaten_at=step.now))
+def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result:
+    """Record a heartbeat from the token's holder."""
+    run, path, record = _find_by_token(context, command.token)
+    _check_pending(run, path, record)
+    _put(context.txn, run.id, path, replace(record, beaten_at=context.now))
     return ["ok", "beaten"]
 
 
-def _of_token(step: CommandContext, text: str) -> tuple[Run, str, Open]:
+def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     token = token_of(text)
-    run = runs.find(step.txn, token.run_id)
-    record = None if run is None else find(step.txn, run.id, token.path)
+    run = runs.find(context.txn, token.run_id)
+    record = None if run is None else find(context.txn, run.id, token.path)
     if run is None:
-        raise Refused("unknown_callback", f"run {token.run_id} is not known here, or was forgotten")
-    if record is None or record.token != sha256(text.encode()).digest():
-        if token.generation < run.generation:
-            raise Refused("callback_done", f"run {run.id} began anew and waits for it no longer")
         raise Refused(
             "unknown_callback",
-            f"run {run.id} opened no callback with this token; a token that a history shows lacks its "
-            "secret, so take the one that the workflow handed out",
+            f"run {token.run_id} not found; finished runs are deleted after their retention time",
+        )
+    if record is None or record.token != sha256(text.encode()).digest():
+        if token.generation < run.generation:
+            raise Refused(
+                "callback_done",
+                f"run {run.id} is in a new generation and no longer waits for this callback",
+            )
+        raise Refused(
+            "unknown_callback",
+            f"run {run.id} has no callback with this token; histories show tokens without their "
+            "secret, so use the token that the workflow handed out",
         )
     return run, token.path, record
 
 
-def _check_waits(run: Run, path: str, record: Open) -> None:
+def _check_pending(run: Run, path: str, record: Open) -> None:
     if record.outcome:
-        raise Refused("callback_done", f"callback `{path}` of run {run.id} was completed before")
+        raise Refused("callback_done", f"callback `{path}` of run {run.id} was already completed")
     if not run.live:
-        raise Refused("callback_done", f"run {run.id} has ended and waits for it no longer")
+        raise Refused(
+            "callback_done", f"run {run.id} has ended and no longer waits for this callback"
+        )

@@ -1,7 +1,7 @@
-"""A run's children and its parent: which run asked for which, and what happens at the end of one.
+"""Parent and child runs: start a child, report its end to the parent, and apply its close policy.
 
-Owns the records of the children that a run waits for or will close. The rule it keeps: a child is
-requested once and its end is taken once, however often either message comes.
+A parent keeps a record of each child that it awaits or will close. Messages between groups can be duplicated, but
+a child is requested only once and its end is recorded only once.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """What asked for a run: the step ``path`` of a run, or (no path) a schedule.
+    """The parent of a run: step ``path`` of run ``id``, or schedule ``id`` if ``path`` is empty.
 
-    ``awaited``: it wants to learn the end. ``asked`` is the log index of the request: a new run
-    with the id of a forgotten run must not get the end of the old run's child.
+    ``awaited`` is true if the parent waits for the child's end. ``asked`` is the log index of the request. It
+    keeps a new run that reuses the id of a purged run from receiving the end of the old run's child.
     """
 
     id: str
@@ -41,16 +41,16 @@ class Parent:
     asked: Index
 
     def encode(self) -> bytes:
-        """Return the bytes that travel with a start."""
+        """Return the encoding that `StartRun.parent` carries."""
         return pack_record(astuple(self))
 
     def child(self) -> RunId:
-        """Return the id that a child of this step has."""
+        """Return the run id of this step's child."""
         return RunId(f"{self.id}/{self.generation}/{self.path}")
 
 
 def parent_of(data: bytes) -> Parent | None:
-    """Return the parent in packed bytes, None for no bytes; `UsageError` if they are invalid."""
+    """Decode a `Parent`; return None for empty bytes, and raise `UsageError` for invalid ones."""
     if not data:
         return None
     try:
@@ -59,8 +59,8 @@ def parent_of(data: bytes) -> Parent | None:
     except (CorruptionError, TypeError):
         raise UsageError("these bytes name no parent") from None
     match values:
-        case [str(), int(generation), str(), bool(), int(asked)] if (
-            type(generation) is type(asked) is int and generation >= 0 and asked >= 0
+        case [str(), int(generation), str(), bool(), int(index)] if (
+            type(generation) is type(index) is int and generation >= 0 and index >= 0
         ):
             return parent
         case _:
@@ -68,28 +68,28 @@ def parent_of(data: bytes) -> Parent | None:
 
 
 # ------------------------------------------------------------------ the child's side
-def tell(step: CommandContext, run: Run, event: RunEnded) -> Run:
-    """Post the end of a run to the parent that awaits it; return the run as it is then."""
+def report_end(context: CommandContext, run: Run, event: RunEnded) -> Run:
+    """Post a run's end to its parent, if the parent awaits it; return the updated run."""
     parent = parent_of(run.parent)
     if parent is None or not parent.awaited:
         return run
     if run.untold:
-        outbox.drop(step.txn, run.untold)
+        outbox.drop(context.txn, run.untold)
     ok, data = (
         event.status == "completed",
         pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX),
     )
     if len(data) > VALUE_BYTES_MAX:
-        # It just fitted into an event of this run, but need not fit into one of its parent.
+        # The result fitted into this run's last event, but may be too large for an event of the parent.
         message = (
             f"the result takes {len(data):,} bytes; a call is answered with {VALUE_BYTES_MAX:,}"
         )
         ok, data = False, pack(["LimitExceeded", message, {}])
-    news = _news(parent, run.id, ok, data)
-    return run._replace(untold=outbox.post(step, Say(parent.id, news.encode(), run.id)))
+    command = _end_command(parent, run.id, ok, data)
+    return run._replace(untold=outbox.post(context, Say(parent.id, command.encode(), run.id)))
 
 
-def _news(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
+def _end_command(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
     if not parent.path:
         return commands.ScheduledEnded(parent.id, run_id)
     return commands.ChildEnded(
@@ -98,17 +98,17 @@ def _news(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Command:
 
 
 def refusal(begin: Begin, failure: Failure) -> Command | None:
-    """Return this group's command after a start was rejected permanently; None if it needs none."""
+    """Return the command that reports a permanently rejected start to the parent; None if no parent awaits it."""
     parent = parent_of(begin.parent)
     if parent is None or not parent.awaited:
         return None
-    return _news(parent, begin.run_id, False, pack(failure))
+    return _end_command(parent, begin.run_id, False, pack(failure))
 
 
 # ------------------------------------------------------------------ the parent's side
 @dataclass(frozen=True, slots=True)
 class Child:
-    """A child as its parent knows it: ``begin`` is the message that starts it."""
+    """A parent's record of a child. ``begin`` is the number of the outbox message that starts it."""
 
     id: RunId
     close: str
@@ -118,79 +118,79 @@ class Child:
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
-    """Return the child that a step awaits or will close, or None."""
+    """Return the child that a step awaits or will close; None if there is none."""
     data = reader.get(keyspace.child_key(run_id, path))
     return None if data is None else Child(*unpack_record(data))
 
 
-def ask(step: CommandContext, run: Run, event: ChildRequested) -> Run:
-    """Post the start of a child, once for each step."""
-    parent = Parent(run.id, run.keys, event.path, not event.detached, step.index)
+def request(context: CommandContext, run: Run, event: ChildRequested) -> Run:
+    """Post the message that starts a child. Each step may request only one child."""
+    parent = Parent(run.id, run.keys, event.path, not event.detached, context.index)
     if event.id != parent.child() or not event.path or event.version < 0:
         raise UsageError(f"the child of step `{event.path}` is {parent.child()}, not {event.id}")
-    if find(step.txn, run.id, event.path) is not None:
+    if find(context.txn, run.id, event.path) is not None:
         raise UsageError(f"step `{event.path}` has asked for its child before")
-    outbox.check_room(step.txn)
-    given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
+    outbox.check_capacity(context.txn)
+    packed_input = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
     policy = commands.JOIN
     if run.keys != run.generation:
-        policy = commands.RESUME_ANEW if reuse.new_keys(step.txn, run) else commands.RESUME
-    begin = Begin(parent.child(), parent.encode(), event.name, event.version, given)
+        policy = commands.RESUME_ANEW if reuse.new_keys(context.txn, run) else commands.RESUME
+    begin = Begin(parent.child(), parent.encode(), event.name, event.version, packed_input)
     begin = replace(begin, policy=policy, restored=run.restored)
-    number = outbox.post(step, begin)
+    message_number = outbox.post(context, begin)
     if parent.awaited or event.close != "abandon":
-        child = Child(begin.run_id, event.close, parent.awaited, parent.asked, number)
-        step.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
+        child = Child(begin.run_id, event.close, parent.awaited, parent.asked, message_number)
+        context.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
     return run
 
 
-def ask_again(step: CommandContext, run_id: RunId) -> None:
-    """Post the starts of a run's open children once more, if they were dealt with."""
+def request_again(context: CommandContext, run_id: RunId) -> None:
+    """Post the start of each open child again, unless that message is still in the outbox."""
     lost = {
         path: child
-        for path, child in open_children(step.txn, run_id)
-        if outbox.find(step.txn, child.begin) is None
+        for path, child in open_children(context.txn, run_id)
+        if outbox.find(context.txn, child.begin) is None
     }
-    run = runs.find(step.txn, run_id) if lost else None
+    run = runs.find(context.txn, run_id) if lost else None
     if run is None:
         return
-    for event in map(history.decode, runs.history(step.txn, run_id)):
+    for event in map(history.decode, runs.history(context.txn, run_id)):
         if isinstance(event, ChildRequested) and event.path in lost:
             child = lost[event.path]
             parent = Parent(run_id, run.keys, event.path, child.awaited, child.asked)
-            given = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
-            begin = Begin(child.id, parent.encode(), event.name, event.version, given)
-            child = replace(child, begin=outbox.post(step, begin))
-            step.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
+            packed_input = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
+            begin = Begin(child.id, parent.encode(), event.name, event.version, packed_input)
+            child = replace(child, begin=outbox.post(context, begin))
+            context.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
 
 
-def leave(step: CommandContext, run: Run, path: str) -> None:
-    """Close a child that its parent no longer waits for, by its policy; its end is then dropped."""
-    child = find(step.txn, run.id, path)
+def close(context: CommandContext, run: Run, path: str) -> None:
+    """Apply the close policy to a child that its parent no longer awaits. The child's end will be ignored."""
+    child = find(context.txn, run.id, path)
     if child is None:
         return
-    step.txn.delete(keyspace.child_key(run.id, path))
+    context.txn.delete(keyspace.child_key(run.id, path))
     if child.close != "abandon":
-        outbox.close(step, child.begin, child.id, child.close)
+        outbox.close(context, child.begin, child.id, child.close)
 
 
-def leave_all(step: CommandContext, run: Run) -> None:
-    """Close the children of a run that ends or begins again."""
+def close_all(context: CommandContext, run: Run) -> None:
+    """Close all open children of a run that ends or continues as new."""
     prefix = keyspace.child_key(run.id, "")
-    for key in [key for key, _ in step.txn.scan(prefix)]:
-        leave(step, run, key[len(prefix) :].decode())
+    for key in [key for key, _ in context.txn.scan(prefix)]:
+        close(context, run, key[len(prefix) :].decode())
 
 
-def settle(step: CommandContext, run: Run, path: str) -> None:
-    """Forget a child whose end is taken; what asks for its start is not needed any more."""
-    child = find(step.txn, run.id, path)
+def remove_ended(context: CommandContext, run: Run, path: str) -> None:
+    """Remove the record of a child that has ended, and its start message if that is still in the outbox."""
+    child = find(context.txn, run.id, path)
     assert child is not None, "the end of a child that is not open"
-    step.txn.delete(keyspace.child_key(run.id, path))
-    outbox.drop(step.txn, child.begin)
+    context.txn.delete(keyspace.child_key(run.id, path))
+    outbox.drop(context.txn, child.begin)
 
 
-def awaited(reader: Reader, command: commands.ChildEnded) -> bool:
-    """Return whether the step that a child's end is for still awaits that very child."""
+def is_awaited(reader: Reader, command: commands.ChildEnded) -> bool:
+    """Return whether the parent's step still awaits exactly the child whose end ``command`` reports."""
     child = find(reader, command.parent_id, command.path)
     return child is not None and child.awaited and child.asked == command.asked
 

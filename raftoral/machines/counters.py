@@ -1,7 +1,7 @@
-"""How many runs of each version have each status, and which of them stopped for the same cause, without a scan.
+"""Counters of runs by version and status, and of stopped runs by cause, so that reading them needs no scan.
 
-A group begins to count with `CountRuns`, so data of older releases is counted too. It goes through its runs in
-slices; those up to the *cursor* are counted.
+A group starts counting at its first `CountRuns`, so runs stored by older releases are included. It processes its
+runs in batches; all runs up to the *cursor* are counted.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import keyspace
 from raftoral.replay.describe import step_name
-from raftoral.replay.history import ActivityEnded, CallbackEnded, ChildEnded, decode
+from raftoral.replay.history import StepEnd, decode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 CURSOR: Final = keyspace.count_key("cursor")
 ALL: Final = b"\xff"
-"""The cursor when all runs are counted."""
+"""The value of the cursor once all runs are counted."""
 _TOTALS: Final = "total/"
 _CAUSES: Final = keyspace.count_key("cause/")
 _RUNS_OF_CAUSE: Final = keyspace.count_key("runs/")
 _CAUSE_OF_RUN: Final = keyspace.count_key("run/")
 
 EVENTS_SEARCHED: Final = 200
-"""How far before its end a history is searched for the step that failed."""
+"""How many events before the end of a history are searched for the failed step."""
 
 
 class Cause(NamedTuple):
-    """What runs have in common that do not go on. ``detail`` is the name of an error, or a reason."""
+    """Why a set of runs is failed, parked or paused. ``detail`` is the error's name or the reason."""
 
     kind: str
     workflow: str
@@ -42,17 +42,17 @@ class Cause(NamedTuple):
     detail: str
 
 
-def add(txn: Transaction, run: Run, more: int) -> None:
-    """Count a run that comes (1) or goes (-1), if the cursor has passed it."""
+def add(txn: Transaction, run: Run, delta: int) -> None:
+    """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
-    keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", more)
+    keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
     if run.status in ("failed", "parked", "paused"):
-        (_enter if more > 0 else _leave)(txn, run)
+        (_add_cause if delta > 0 else _remove_cause)(txn, run)
 
 
-def _enter(txn: Transaction, run: Run) -> None:
+def _add_cause(txn: Transaction, run: Run) -> None:
     step, detail = "", run.reason[:200]
     if not run.live:
         detail, event = failure(txn, run)
@@ -65,49 +65,47 @@ def _enter(txn: Transaction, run: Run) -> None:
     txn.put(_CAUSES + cause, keyspace.u64(keyspace.number_of(txn.get(_CAUSES + cause)) + 1))
 
 
-def _leave(txn: Transaction, run: Run) -> None:
+def _remove_cause(txn: Transaction, run: Run) -> None:
     entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
-    assert entry is not None, "a run that is counted has its cause"
+    assert entry is not None, "a counted run has no stored cause"
     txn.delete(_CAUSE_OF_RUN + run.id.encode())
     txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
     key = _CAUSES + entry[:-8]
-    if left := keyspace.number_of(txn.get(key)) - 1:
-        txn.put(key, keyspace.u64(left))
+    if remaining := keyspace.number_of(txn.get(key)) - 1:
+        txn.put(key, keyspace.u64(remaining))
     else:
         txn.delete(key)
 
 
-def failure(
-    reader: Reader, run: Run
-) -> tuple[str, ActivityEnded | ChildEnded | CallbackEnded | None]:
-    """Return the name of the error of a failed run, and the end of the step that had it first, if one had."""
+def failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
+    """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     name = next(events).value[0]
     for event in islice(events, EVENTS_SEARCHED):
-        has_failed = type(event) in (ActivityEnded, ChildEnded, CallbackEnded) and not event.ok
+        has_failed = isinstance(event, StepEnd) and not event.ok
         if has_failed and name in (event.value[0], "CompensationFailed"):
             return name, event
     return name, None
 
 
 def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
-    """Return the number of runs for each status, workflow and version; complete once the cursor is `ALL`."""
-    prefix, found = keyspace.count_key(_TOTALS), {}
+    """Return the number of runs by status, workflow and version. Complete once the cursor is `ALL`."""
+    prefix, totals = keyspace.count_key(_TOTALS), {}
     for key, data in reader.scan(prefix):
         status, version, name = key[len(prefix) :].decode().split("/", 2)
-        found[status, name, int(version)] = keyspace.number_of(data)
-    return found
+        totals[status, name, int(version)] = keyspace.number_of(data)
+    return totals
 
 
 def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:
-    """Yield each cause with its number of runs; those of failed runs come first."""
+    """Yield each cause with its number of runs, the causes of failed runs first."""
     for key, data in reader.scan(_CAUSES):
         yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)
 
 
 def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
-    """Yield since when each run has a cause, and its id, the oldest first."""
+    """Yield ``(since, run id)`` for each run that has this cause, oldest first."""
     prefix = _RUNS_OF_CAUSE + pack_record([*cause])
     for key, _ in reader.scan(prefix):
         rest = key[len(prefix) :]

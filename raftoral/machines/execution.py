@@ -1,8 +1,10 @@
-"""The state machine of groups 1..n: runs, their histories, their owners, their messages.
+"""The state machine of groups 1..n: runs, their histories, their owners and their messages.
 
-`Execution.apply` is total and pure: a bad or stale command is a refusal, equal on every node, never
-an exception; time is the stamp of the entry and never goes back. This module hands each command to
-the module that handles it; the rule it keeps: a refused command has changed nothing.
+This module dispatches each command to its handler. `Execution.apply` is deterministic and accepts any input:
+
+- An invalid or stale command produces the same refusal on every node, never an exception.
+- A refused command changes nothing.
+- The current time is the entry's timestamp, and never decreases.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ __all__ = [
 
 
 class Execution:
-    """`raftoral.machines.base.StateMachine` of an execution group; it keeps no state of its own."""
+    """The `raftoral.machines.base.StateMachine` of an execution group. All its state is in the transaction."""
 
     def apply(
         self, index: Index, at: Millis, command: bytes, txn: Transaction
@@ -91,11 +93,11 @@ class Execution:
         """
         now = max(at, runs.clock(txn))
         txn.put(keyspace.CLOCK, now.to_bytes(8, "big"))
-        step = CommandContext(txn, index, now)
-        return _apply(step, command, depth=0), step.events
+        context = CommandContext(txn, index, now)
+        return _apply(context, command, depth=0), context.events
 
     def clock(self, reader: Reader) -> Millis:
-        """Return the stamp of the newest entry applied."""
+        """Return the timestamp of the last applied entry."""
         return runs.clock(reader)
 
 
@@ -110,100 +112,100 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
     commands.Grant: lifecycle.grant,
     commands.Park: lifecycle.park,
     commands.RetryRun: generations.retry,
-    commands.Adopt: generations.adopt,
+    commands.Adopt: generations.fork,
     commands.Forget: retention.forget,
     commands.Retain: retention.retain,
     commands.Signal: mail.signal,
     commands.SetAside: mail.set_aside,
     commands.Update: mail.update,
     commands.CompleteCallback: callbacks.complete,
-    commands.BeatCallback: callbacks.beat,
-    commands.Passed: outbox.passed,
-    commands.OutboxDone: outbox.done,
-    commands.ChildEnded: lifecycle.child_done,
+    commands.BeatCallback: callbacks.heartbeat,
+    commands.Passed: outbox.advance_watermark,
+    commands.OutboxDone: outbox.acknowledge,
+    commands.ChildEnded: lifecycle.child_ended,
     commands.PutSchedule: schedules.put,
     commands.PauseSchedule: schedules.pause,
     commands.ResumeSchedule: schedules.resume,
     commands.DropSchedule: schedules.drop,
-    commands.Fired: schedules.fired,
+    commands.Fired: schedules.fire,
     commands.Backfill: schedules.backfill,
     commands.ScheduledEnded: schedules.run_ended,
     commands.ScheduledLive: schedules.run_live,
     commands.ReportEnd: scheduled_runs.report_end,
-    commands.NotBegun: schedules.not_begun,
-    commands.PutQueue: queues.put,
-    commands.AskPermits: queues.ask,
-    commands.TendQueues: queues.tend,
+    commands.NotBegun: schedules.not_started,
+    commands.PutQueue: queues.set_limits,
+    commands.AskPermits: queues.apply_turn,
+    commands.TendQueues: queues.expire_and_grant,
     commands.Publish: owners.publish,
     commands.TakeOver: owners.take_over,
     commands.HandOver: owners.hand_over,
     commands.Migrate: owners.migrate,
-    commands.CountRuns: listing.count_more,
+    commands.CountRuns: listing.count_runs,
     commands.KeepOwners: audit.keep_owners,
     commands.OwnSlots: owners.own_slots,
 }
 
 
-def _apply(step: CommandContext, data: bytes, depth: int) -> Result:
-    """Apply one command. A `Many` holds no other, and a `Delivered` holds neither."""
+def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
+    """Apply one command. ``depth`` limits nesting: no `Many` in a `Many`, and no wrapper in a `Delivered`."""
     try:
         command = commands.decode(data)
         handler = _HANDLERS.get(type(command))
         if handler is not None:
-            return _whole(step, handler, command)
+            return _apply_atomically(context, handler, command)
         match command:
             case commands.Many(many) if depth == 0:
-                return ["ok", [_apply(step, each, depth=1) for each in many]]
+                return ["ok", [_apply(context, each, depth=1) for each in many]]
             case commands.Delivered() if depth <= 1:
-                return _delivered(step, command)
+                return _apply_delivered(context, command)
             case commands.Legacy(inner) if depth == 0:
-                from raftoral.machines.legacy import entries  # Late: only migrated logs have these.
+                from raftoral.machines.legacy import entries  # Only migrated logs need it.
 
-                entries.apply(step, inner, _HANDLERS)
-                step.events.append(Rewritten())
+                entries.apply(context, inner, _HANDLERS)
+                context.events.append(Rewritten())
                 return ["ok"]
             case commands.By() if depth == 0:
-                return _by(step, command)
+                return _apply_with_sender(context, command)
             case _:
                 return ["refused", "usage", f"an execution group knows no `{command.tag}` here"]
     except UsageError as error:
         return ["refused", error.code, str(error)]
     except ReleaseTooOld as error:
-        step.events.append(Unreadable(str(error)))
+        context.events.append(Unreadable(str(error)))
         return ["refused", error.code, str(error)]
     except Refused as refused:
         return ["refused", refused.kind, str(refused)]
 
 
-def _whole(
-    step: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
+def _apply_atomically(
+    context: CommandContext, handler: Callable[[CommandContext, Any], Result], command: Command
 ) -> Result:
-    """Apply a command wholly or not at all: it is played on a draft, which a refusal drops."""
-    draft = Overlay(step.txn)
-    playing = CommandContext(draft, step.index, step.now, [], step.origin)
-    result = handler(playing, command)
-    draft.pour(step.txn)
-    step.events += playing.events
+    """Run a handler atomically: its writes go to an overlay, which is discarded if it raises."""
+    overlay = Overlay(context.txn)
+    nested = CommandContext(overlay, context.index, context.now, [], context.origin)
+    result = handler(nested, command)
+    overlay.pour(context.txn)
+    context.events += nested.events
     return result
 
 
-def _by(step: CommandContext, command: commands.By) -> Result:
-    """Apply a request and note who sent it; one that is refused or repeated has no events, and is not noted."""
-    result = _apply(step, command.command, depth=2)
-    if result[0] == "ok" and step.events:
-        asked = commands.decode(command.command)
-        if run_id := getattr(asked, "run_id", ""):
-            what = f"{asked.tag} {getattr(asked, 'name', '')}".strip()
-            audit.note_action(step, run_id, command.who, what)
+def _apply_with_sender(context: CommandContext, command: commands.By) -> Result:
+    """Apply a command and record its sender. A refused or duplicate one emits no events and is not recorded."""
+    result = _apply(context, command.command, depth=2)
+    if result[0] == "ok" and context.events:
+        wrapped = commands.decode(command.command)
+        if run_id := getattr(wrapped, "run_id", ""):
+            what = f"{wrapped.tag} {getattr(wrapped, 'name', '')}".strip()
+            audit.record_action(context, run_id, command.who, what)
     return result
 
 
-def _delivered(step: CommandContext, command: commands.Delivered) -> Result:
-    """Apply what comes from another group, unless it is a late copy."""
-    if not outbox.take(step, command.group, command.number, command.low):
+def _apply_delivered(context: CommandContext, command: commands.Delivered) -> Result:
+    """Apply a command from another group, unless it is a late duplicate."""
+    if not outbox.accept(context, command.group, command.number, command.low):
         return ["ok", "passed"]
-    step.origin = (command.group, command.number)
+    context.origin = (command.group, command.number)
     try:
-        return _apply(step, command.command, depth=2)
+        return _apply(context, command.command, depth=2)
     finally:
-        step.origin = None
+        context.origin = None

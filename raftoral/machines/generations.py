@@ -1,14 +1,14 @@
-"""How a run begins again with its history cut or taken from another: restart, retry, fork.
+"""Start a new generation of a run: continue as new, retry, or fork.
 
-Each raises the generation and the epoch, so that nothing is settled that was worked out before.
-After a restart the steps have idempotency keys of their own; a retry keeps the old ones. The
-history of the generation that is over is kept for as long as that of a run that has ended.
+Each increases the generation and the epoch, so that settlements built for the old history are rejected. After
+continue as new, steps have new idempotency keys; a retry keeps the old ones. The previous generation's history is
+retained for as long as that of a finished run.
 """
 
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, assert_never
 
 from raftoral.codec import bare, pack
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
@@ -30,18 +30,16 @@ from raftoral.machines import (
     starting,
 )
 from raftoral.machines.commands import RESUME, RESUME_ANEW
-from raftoral.machines.context import Refused, check_slot, found
+from raftoral.machines.context import Refused, check_slot, get_run
 from raftoral.machines.events import Regenerated
 from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import COMPLETED, NEVER, RUNNING, Run
-from raftoral.machines.starting import check_room, does_same, in_queue, taken
+from raftoral.machines.starting import check_capacity, enqueue, has_same_input, id_reserved
 from raftoral.replay import history
 from raftoral.replay.history import (
     CancelRequested,
     ChildRequested,
     RunStarted,
-    SignalReceived,
-    UpdateAnswered,
     encode,
 )
 
@@ -54,27 +52,27 @@ if TYPE_CHECKING:
     from raftoral.replay.history import ContinuedAsNew, Event
 
 FORK_BYTES_MAX: Final = 384 * 1024
-"""How many bytes of history one entry can carry."""
+"""The most history, in bytes, that one log entry can carry."""
 
 
-# ------------------------------------------------------------------ restart
-def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
-    """Begin the next generation of a run with another input.
+# ------------------------------------------------------------------ continue as new
+def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
+    """Start the next generation of a run with a new input.
 
-    Mailboxes and the ids seen stay, so does its owner. Timers, callbacks and searched cells go;
-    children are closed by their policy.
+    The run keeps its owner, its mailboxes and the message ids that it has seen. Timers, callbacks and searchable
+    checkpoints are deleted, and children are closed according to their policy.
     """
-    started = history.decode(runs.event(step.txn, run, Position(0)))
-    assert isinstance(started, RunStarted), "it is the first event of each history"
+    started = history.decode(runs.event(context.txn, run, Position(0)))
+    assert isinstance(started, RunStarted), "every history starts with RunStarted"
     rules = max(started.rules, starting.checked_rules(rules))
-    children.leave_all(step, run)
-    clear(step, run)
-    keyspace.clear(step.txn, keyspace.again_key(run.id, ""))
+    children.close_all(context, run)
+    clear_derived_state(context, run)
+    keyspace.clear(context.txn, keyspace.dropped_step_key(run.id, ""))
     parent = children.parent_of(run.parent)
-    begun = run._replace(
+    next_run = run._replace(
         generation=run.generation + 1,
         keys=run.generation + 1,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         cancel_asked=False,
         behind="",
         newest=event.newest,
@@ -85,55 +83,56 @@ def restart(step: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -
             run.version,
             run.meaning_hash,
             event.input,
-            step.now,
+            context.now,
             "" if parent is None else parent.id,
-            begun.generation,
+            next_run.generation,
             rules,
         )
     ]
     if run.paused is not None:
         events.append(history.Paused(run.paused))
-    return store(step, run, begun, events, [step.now] * len(events))
+    return store_history(context, run, next_run, events, [context.now] * len(events))
 
 
-def clear(step: CommandContext, run: Run) -> None:
-    """Remove what was kept because of a run's history; not its mailboxes."""
-    search.clear(step.txn, run)
+def clear_derived_state(context: CommandContext, run: Run) -> None:
+    """Delete the state that was derived from a run's history. Mailboxes are kept."""
+    search.clear(context.txn, run)
     for section in (b"t/", b"k/", b"p/"):
-        keyspace.clear(step.txn, keyspace.run_prefix(run.id) + section)
+        keyspace.clear(context.txn, keyspace.run_prefix(run.id) + section)
 
 
-def store(
-    step: CommandContext,
+def store_history(
+    context: CommandContext,
     old: Run | None,
     run: Run,
     events: Sequence[Event],
     times: Sequence[Millis],
 ) -> Run:
-    """Store a run with a new history in place of the old one; emit `Regenerated`."""
+    """Store ``run`` with ``events`` as its whole history, in place of ``old``, and emit `Regenerated`."""
     run = run._replace(
         length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
     )
     for event, at in zip(events, times, strict=True):
-        run = runs.append(step.txn, run, [encode(event, floats=True)], at)
-    runs.put(step.txn, run, old)
+        run = runs.append(context.txn, run, [encode(event, floats=True)], at)
+    runs.put(context.txn, run, old)
     if old is not None:
-        ended = retention.age(step) if old.live else old.ended_age
-        runs.keep_generation(step.txn, old, ended)
-    step.events.append(Regenerated(run))
+        ended_age = retention.age(context) if old.live else old.ended_age
+        runs.keep_generation(context.txn, old, ended_age)
+    context.events.append(Regenerated(run))
     return run
 
 
 # ------------------------------------------------------------------ retry
-def retry(step: CommandContext, command: commands.RetryRun) -> Result:
-    """Let a run that ended and did not complete go on, from before what it failed by."""
-    run = found(step, command.run_id)
+def retry(context: CommandContext, command: commands.RetryRun) -> Result:
+    """Retry a run that ended without completing, from just before the cause of its end."""
+    run = get_run(context, command.run_id)
     if run.generation > command.generation:
         return ["ok", "retried", run.generation]
     if run.generation < command.generation:
         raise Refused(
             "run_conflict",
-            f"run {run.id} is at generation {run.generation}, not {command.generation}; look at it",
+            f"run {run.id} is at generation {run.generation}, not {command.generation}; "
+            "check its current state",
         )
     if run.live or run.status == COMPLETED:
         raise Refused(
@@ -141,136 +140,142 @@ def retry(step: CommandContext, command: commands.RetryRun) -> Result:
             f"run {run.id} is {run.status}; only a run that failed, was cancelled or terminated "
             "can be retried",
         )
-    run = _go_on(step, run, renewed=command.new_keys, thorough=command.thorough)
+    run = _retry_ended(context, run, renewed=command.new_keys, thorough=command.thorough)
     return ["ok", "retried", run.generation]
 
 
-def start(step: CommandContext, command: commands.StartRun) -> Result:
-    """Begin a run, or join it. A child that failed goes on first if its parent was retried."""
-    known = runs.find(step.txn, command.run_id)
+def start(context: CommandContext, command: commands.StartRun) -> Result:
+    """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
+    existing = runs.find(context.txn, command.run_id)
     if (
         command.policy in (RESUME, RESUME_ANEW)
-        and known is not None
-        and known.parent != command.parent
-        and does_same(known, command)
+        and existing is not None
+        and existing.parent != command.parent
+        and has_same_input(existing, command)
     ):
-        if known.live and known.cancel_asked:
-            raise Refused("unavailable", f"run {known.id} was asked to stop, and has not ended yet")
-        if not known.live and known.status != COMPLETED:
-            _go_on(step, known, renewed=command.policy == RESUME_ANEW, thorough=command.thorough)
-    result = starting.start(step, command)
-    if command.thorough and known is not None and not known.live and result[1] == "started":
-        scheduled_runs.announce(step, known)
+        if existing.live and existing.cancel_asked:
+            raise Refused(
+                "unavailable", f"run {existing.id} was asked to stop, and has not ended yet"
+            )
+        if not existing.live and existing.status != COMPLETED:
+            _retry_ended(
+                context, existing, renewed=command.policy == RESUME_ANEW, thorough=command.thorough
+            )
+    result = starting.start(context, command)
+    if command.thorough and existing is not None and not existing.live and result[1] == "started":
+        scheduled_runs.notify_live(context, existing)
     return result
 
 
-def _go_on(step: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
-    """Begin the next generation of a run that ended, from before what it failed by.
+def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
+    """Start the next generation of an ended run, with its history cut before the cause of its end.
 
-    Attempts that are repeated have the idempotency keys that they had, unless those are ``renewed``.
+    Repeated attempts keep their idempotency keys, unless ``renewed`` is set.
     """
-    check_room(step.txn)
-    old = [history.decode(data) for data in runs.history(step.txn, run.id)]
-    times = runs.times(step.txn, run.id)
-    cut = truncation.for_retry(old, thorough=thorough)
-    for event in map(old.__getitem__, cut.dropped):
-        if isinstance(event, SignalReceived | UpdateAnswered):
-            mail.put_back(step.txn, run.id, event)
-    events = [old[position] for position in cut.kept]
-    dropped = map(old.__getitem__, cut.dropped)
-    reuse.remember(step, run, dropped, cut.undone, cut.handled, renewed=renewed)
-    reuse.keep_parts(step, run, old, events, cut.undone)
+    check_capacity(context.txn)
+    old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
+    times = runs.times(context.txn, run.id)
+    cut = truncation.for_retry(old_events, thorough=thorough)
+    for event in map(old_events.__getitem__, cut.dropped):
+        if isinstance(event, history.MailReceived):
+            mail.restore(context.txn, run.id, event)
+    events = [old_events[position] for position in cut.kept]
+    dropped = map(old_events.__getitem__, cut.dropped)
+    reuse.record_dropped(context, run, dropped, cut.undone, cut.handled, renewed=renewed)
+    reuse.store_parts(context, run, old_events, events, cut.undone)
     if renewed:
-        reuse.renew_keys(step, run, events)
-    clear(step, run)
-    outbox.drop(step.txn, run.untold)
-    begun = run._replace(
+        reuse.renew_keys(context, run, events)
+    clear_derived_state(context, run)
+    outbox.drop(context.txn, run.untold)
+    next_run = run._replace(
         generation=run.generation + 1,
         ended_at=NEVER,
         ended_age=NEVER,
         untold=0,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
     )
-    begun = owners.housed(step, begun)
-    if begun.queue:
-        begun = in_queue(step, begun, *begun.queue[1:])
+    next_run = owners.with_new_owner(context, next_run)
+    if next_run.queue:
+        next_run = enqueue(context, next_run, *next_run.queue[1:])
     for opening in truncation.open_steps(events).values():
         if isinstance(opening, ChildRequested):
-            children.ask(step, begun, opening)  # It was closed when the run ended.
-    kept = [times[position] for position in cut.kept]
+            children.request(context, next_run, opening)  # The child was closed when the run ended.
+    kept_times = [times[position] for position in cut.kept]
     if thorough:
-        scheduled_runs.announce(step, begun)
+        scheduled_runs.notify_live(context, next_run)
         if not cut.takes_back:
-            _renew_limits(step, events, kept)
-    rebuild(step, begun, events)
+            _renew_limits(context, events, kept_times)
+    rebuild(context, next_run, events)
     if cut.takes_back:
         events.append(history.CompensationsRetried())
-        kept.append(step.now)
-    if begun.queue:
-        events.append(history.Paused(queued_runs.reason_of(begun)))
-        kept.append(step.now)
-    return store(step, run, begun, events, kept)
+        kept_times.append(context.now)
+    if next_run.queue:
+        events.append(history.Paused(queued_runs.reason_of(next_run)))
+        kept_times.append(context.now)
+    return store_history(context, run, next_run, events, kept_times)
 
 
-def _renew_limits(step: CommandContext, events: list[Event], times: list[Millis]) -> None:
-    """Start the time limits of open steps again, by changing a history that is about to be stored."""
-    waiting = truncation.open_steps(events)
+def _renew_limits(context: CommandContext, events: list[Event], times: list[Millis]) -> None:
+    """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored."""
+    open_steps = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
-    for at, event in reversed([*enumerate(events)]):
+    for position, event in reversed([*enumerate(events)]):
         if isinstance(event, history.LimitsRenewed):
-            renewed_at = max(renewed_at, times[at])
-        elif isinstance(event, history.CallbackOpened) and event.due and event.path in waiting:
-            # The group itself checks this limit, so it is moved where the group reads it.
-            idle = max(0, step.now - max(times[at], renewed_at))
-            events[at] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
+            renewed_at = max(renewed_at, times[position])
+        elif isinstance(event, history.CallbackOpened) and event.due and event.path in open_steps:
+            # The group enforces this deadline itself, so it has to be moved in the event.
+            idle = max(0, context.now - max(times[position], renewed_at))
+            events[position] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
             is_needed = True
     if is_needed:
         events.append(history.LimitsRenewed())
-        times.append(step.now)
+        times.append(context.now)
 
 
-def rebuild(step: CommandContext, run: Run, events: Sequence[Event]) -> None:
-    """Keep beside a history what a settlement of its events would have left; no mail, no children."""
+def rebuild(context: CommandContext, run: Run, events: Sequence[Event]) -> None:
+    """Rebuild the timers, callbacks and searchable checkpoints of a history. Mail and children are not touched."""
     for event in events:
+        if not isinstance(event, history.HasDerivedState):
+            continue
         match event:
             case history.CellSet():
-                event_state.cell_set(step, run, event)
+                event_state.index_checkpoint(context, run, event)
             case history.TimerStarted():
-                event_state.timer_set(step, run, event)
+                event_state.start_timer(context, run, event)
             case history.TimerFired(path) | history.SignalReceived(path):
-                event_state.timer_over(step.txn, run, path)
+                event_state.delete_timer(context.txn, run, path)
             case history.CallbackOpened():
-                callbacks.note_opened(step, run, event)
+                callbacks.record_opened(context, run, event)
             case history.CallbackEnded():
-                callbacks.note_done(step.txn, run, event)
+                callbacks.record_completed(context.txn, run, event)
             case _:
-                pass
+                assert_never(event)
 
 
 # ------------------------------------------------------------------ fork
-def adopt(step: CommandContext, command: commands.Adopt) -> Result:
-    """Begin a run with the first events of another one."""
+def fork(context: CommandContext, command: commands.Adopt) -> Result:
+    """Fork: start a run from the first events of another."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
-    check_slot(step.txn, command.run_id)
+    check_slot(context.txn, command.run_id)
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
-    known = runs.find(step.txn, command.run_id)
-    if known is not None:
+    existing = runs.find(context.txn, command.run_id)
+    if existing is not None:
         same = (source, command.name, command.version)
-        if (known.source, known.name, known.version) != same:
-            raise Refused("run_conflict", f"run {known.id} exists; fork under another id")
-        return ["ok", "joined", known.version]
-    check_room(step.txn)
-    events = _prefix(command)
+        if (existing.source, existing.name, existing.version) != same:
+            raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
+        return ["ok", "joined", existing.version]
+    check_capacity(context.txn)
+    events = _decode_prefix(command)
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(bare(pack(started.input, floats=True))).digest()
-    gone = purged_runs.find(step.txn, command.run_id)
-    if gone is not None:
-        work = purged_runs.work_of(command.name, input_hash)
-        raise taken(command.run_id, gone, same=gone.work == work)
-    retention.check_cleared(step.txn, command.run_id)
+    tombstone = purged_runs.find(context.txn, command.run_id)
+    if tombstone is not None:
+        work = purged_runs.work_digest(command.name, input_hash)
+        raise id_reserved(command.run_id, tombstone, same=tombstone.work == work)
+    retention.check_cleared(context.txn, command.run_id)
     run = Run(
         command.run_id,
         command.name,
@@ -280,10 +285,10 @@ def adopt(step: CommandContext, command: commands.Adopt) -> Result:
         command.catalog_index,
         RUNNING,
         NOBODY,
-        Epoch(step.index),
+        Epoch(context.index),
         Position(0),
         0,
-        step.now,
+        context.now,
         generation=command.generation + 1,
         keys=command.generation + 1,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
@@ -293,48 +298,50 @@ def adopt(step: CommandContext, command: commands.Adopt) -> Result:
         retention=command.retention,
         id_retention=command.id_retention,
     )
-    run = owners.housed(step, run)
+    run = owners.with_new_owner(context, run)
     events[0] = started._replace(
         version=run.version,
         meaning_hash=run.meaning_hash,
-        at=step.now,
+        at=context.now,
         parent="",
         generation=run.generation,
     )
-    times = [Millis(min(at, step.now)) for at in command.times] or [step.now] * len(events)
+    times = [Millis(min(at, context.now)) for at in command.times] or [context.now] * len(events)
     if command.renews:
-        _renew_limits(step, events, times)
-    rebuild(step, run, events)
-    store(step, None, run, events, times)
+        _renew_limits(context, events, times)
+    rebuild(context, run, events)
+    store_history(context, None, run, events, times)
     return ["ok", "started", run.version]
 
 
-def _prefix(command: commands.Adopt) -> list[Event]:
-    """Return the events of a fork, which have to be the beginning of a history."""
+def _decode_prefix(command: commands.Adopt) -> list[Event]:
+    """Decode the events of a fork, and check that they are a valid prefix of a history."""
     if sum(map(len, command.events)) > FORK_BYTES_MAX:
         raise LimitExceeded(
-            f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, which "
-            "one entry can carry; fork at an earlier position"
+            f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, the "
+            "limit for a fork; fork at an earlier position"
         )
     if not 0 < len(command.events) == command.position < history.HISTORY_EVENTS_MAX:
-        raise UsageError(f"{len(command.events):,} events are not {command.position:,}")
+        raise UsageError(
+            f"cannot fork at position {command.position:,} with {len(command.events):,} events"
+        )
     if len(command.times) not in (0, command.position):
-        raise UsageError(f"{len(command.times):,} times are not {command.position:,}")
+        raise UsageError(f"expected {command.position:,} timestamps, not {len(command.times):,}")
     try:
         events = [history.take(data) for data in command.events]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
-    ends = (RunStarted, history.ContinuedAsNew, history.RunEnded)
+    ends = (RunStarted, history.GenerationEnd)
     if not isinstance(events[0], RunStarted) or any(isinstance(each, ends) for each in events[1:]):
         raise UsageError(
-            "a fork takes the events of one generation from its first one on, not its end"
+            "a fork must start with the first event of a generation and stop before its end"
         )
     if events[0].name != command.name:
-        raise UsageError(f"those are events of workflow {events[0].name}, not {command.name}")
+        raise UsageError(f"these events belong to workflow {events[0].name}, not {command.name}")
     for path, opening in truncation.open_steps(events).items():
         what = "child" if isinstance(opening, ChildRequested) else "callback"
         raise UsageError(
             f"{what} `{path}` is open there, and it belongs to run {command.source_id}; fork before "
-            "it was asked for, or after it was done"
+            "it started or after it ended"
         )
     return events

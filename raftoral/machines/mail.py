@@ -1,7 +1,10 @@
-"""The mailboxes of a run: signals, which are taken, and updates, which are answered as well.
+"""A run's mailboxes, which hold its pending signals and updates. An update also gets a response.
 
-A mailbox holds what came under one name, the oldest first. The rules it keeps: one id is one signal
-(or update) until the run is forgotten; the oldest is taken, once; an answer stays.
+There is one mailbox per name, in arrival order. Invariants:
+
+- Messages are deduplicated by id until the run is purged.
+- Only the oldest message of a mailbox can be received, and only once.
+- An update's response is kept.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import bare, pack, pack_record, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace, runs
-from raftoral.machines.context import Refused, canonical, check_sealed, found
+from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived
@@ -34,22 +37,22 @@ ID_LENGTH_MAX: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class _Kind:
-    """What of the two it is, and in which sections of a run it lies."""
+    """The kind of message (signal or update), and the sections of a run's keys that store it."""
 
     noun: str
     box: bytes
     seen: bytes
 
     def seen_key(self, run_id: RunId, mail_id: str) -> bytes:
-        """Return the key that remembers an id."""
+        """Return the key that records a message id as seen."""
         return keyspace.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
 
     def mail_key(self, run_id: RunId, name: str, number: int) -> bytes:
-        """Return the key of one that waits."""
+        """Return the key of a pending message."""
         return runs.mailbox_prefix(run_id, name, self.box) + keyspace.u64(number)
 
     def count_key(self, run_id: RunId, name: str) -> bytes:
-        """Return the key of how many a mailbox ever got."""
+        """Return the key of the total number of messages that a mailbox has received."""
         return keyspace.run_prefix(run_id) + b"f/" + self.box + b"/" + name.encode()
 
 
@@ -58,90 +61,90 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 
 
 # ------------------------------------------------------------------ delivering
-def signal(step: CommandContext, command: commands.Signal) -> Result:
-    """Put a signal into its mailbox, once."""
-    run = found(step, command.run_id)
-    if step.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
+def signal(context: CommandContext, command: commands.Signal) -> Result:
+    """Add a signal to its mailbox, unless it is a duplicate."""
+    run = get_run(context, command.run_id)
+    if context.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
         return ["ok", "seen"]
-    _deliver(step, run, SIGNAL, command.name, command.signal_id, command.payload)
+    _deliver(context, run, SIGNAL, command.name, command.signal_id, command.payload)
     return ["ok", "delivered"]
 
 
-def update(step: CommandContext, command: commands.Update) -> Result:
-    """Put an update into its mailbox, once; return its answer if it was answered already."""
-    run = found(step, command.run_id)
-    if step.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
-        _deliver(step, run, UPDATE, command.name, command.update_id, command.payload)
+def update(context: CommandContext, command: commands.Update) -> Result:
+    """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
+    run = get_run(context, command.run_id)
+    if context.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
+        _deliver(context, run, UPDATE, command.name, command.update_id, command.payload)
         return ["ok", "delivered"]
-    told = _answer(step.txn, run, command.update_id)
-    if told is not None:
-        return ["ok", "answered", *told]
+    response = _stored_response(context.txn, run, command.update_id)
+    if response is not None:
+        return ["ok", "answered", *response]
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended without answering this update")
     return ["ok", "seen"]
 
 
 def _deliver(
-    step: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
+    context: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
 ) -> None:
     if not run.live:
-        raise Refused("run_ended", f"run {run.id} has ended; it takes no more {kind.noun}s")
+        raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
-    check_sealed(run, canonical(payload, f"the payload of a {kind.noun}"))
+    check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
     count_key = kind.count_key(run.id, name)
-    number = keyspace.number_of(step.txn.get(count_key))
-    if number - _oldest_number(step.txn, run.id, kind, name, number) >= MAILBOX_MAX:
+    number = keyspace.number_of(context.txn.get(count_key))
+    if number - _oldest_number(context.txn, run.id, kind, name, number) >= MAILBOX_MAX:
         raise Refused(
             "limit_exceeded",
-            f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} {kind.noun}s that it has "
-            "not taken; wait until it takes some",
+            f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} unread {kind.noun}s, "
+            "which is the limit; try again when the run has received some",
         )
-    step.txn.put(count_key, keyspace.u64(number + 1))
-    step.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
-    step.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
-    step.events.append(Signalled(run.id, name))
+    context.txn.put(count_key, keyspace.u64(number + 1))
+    context.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
+    context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
+    context.events.append(Signalled(run.id, name))
 
 
 def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:
-    """Return the number of the oldest that waits; ``end`` if none does. They have no gaps."""
+    """Return the number of the oldest pending message, or ``end`` if there is none. Numbers are consecutive."""
     for key, _ in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
         return keyspace.number_of(key[-8:])
     return end
 
 
-# ------------------------------------------------------------------ taking
-def take(step: CommandContext, run: Run, event: SignalReceived) -> None:
-    """Take the oldest signal of its name; any other is refused."""
-    _remove_oldest(step.txn, run.id, SIGNAL, event.signal_id, event.value)
+# ------------------------------------------------------------------ receiving
+def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
+    """Remove a received signal from its mailbox; refuse unless it is the oldest."""
+    _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 
-def answer(step: CommandContext, run: Run, event: UpdateAnswered) -> None:
-    """Take the oldest update of its name and keep its answer."""
-    name, number = _remove_oldest(step.txn, run.id, UPDATE, event.update_id, event.value)
+def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
+    """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
+    name, number = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
     data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
     key = UPDATE.seen_key(run.id, event.update_id)
-    step.txn.put(key, pack_record([name, number, event.ok, data]))
-    step.events.append(Answered(run.id, event.update_id))
+    context.txn.put(key, pack_record([name, number, event.ok, data]))
+    context.events.append(Answered(run.id, event.update_id))
 
 
-def set_aside(step: CommandContext, command: commands.SetAside) -> Result:
-    """Keep a signal that does not fit, out of its mailbox, and let the run look for the next one."""
-    run = found(step, command.run_id)
+def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
+    """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
+    run = get_run(context, command.run_id)
     if not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
-    seen = step.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
+    seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     key = SIGNAL.mail_key(run.id, name, number)
-    waiting = step.txn.get(key)
+    waiting = context.txn.get(key)
     if waiting is None or unpack_record(waiting)[0] != command.signal_id:
         return ["ok", "taken"]
-    step.txn.delete(key)
-    record = [name, unpack_record(waiting)[1], command.reason[:REASON_LENGTH_MAX], step.now]
-    step.txn.put(_aside_prefix(run.id) + command.signal_id.encode(), pack_record(record))
-    text = f"signal {name} ({command.signal_id}) does not fit and was set aside: {command.reason}"
-    step.events += [Warned(run.id, text), Signalled(run.id, name)]
+    context.txn.delete(key)
+    record = [name, unpack_record(waiting)[1], command.reason[:REASON_LENGTH_MAX], context.now]
+    context.txn.put(_aside_prefix(run.id) + command.signal_id.encode(), pack_record(record))
+    text = f"signal {name} ({command.signal_id}) is invalid and was set aside: {command.reason}"
+    context.events += [Warned(run.id, text), Signalled(run.id, name)]
     return ["ok", "aside"]
 
 
@@ -151,7 +154,7 @@ def _remove_oldest(
     seen = txn.get(kind.seen_key(run_id, mail_id))
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     oldest = runs.oldest_mail(txn, run_id, name, kind.box)
-    # By bytes: True is not 1.
+    # Compare bytes, because `True == 1` in Python.
     if seen is None or oldest is None or _packed(*oldest) != _packed(mail_id, value):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
     txn.delete(kind.mail_key(run_id, name, number))
@@ -162,8 +165,8 @@ def _packed(mail_id: str, payload: Value) -> bytes:
     return bare(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
 
 
-def put_back(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:
-    """Undo a taking that a retry drops; what was taken last is put back first."""
+def restore(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:
+    """Return a message to its mailbox, because a retry drops the event that received it."""
     kind, mail_id = UPDATE, event[1]
     if isinstance(event, SignalReceived):
         kind = SIGNAL
@@ -181,7 +184,7 @@ def put_back(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnsw
 
 # ------------------------------------------------------------------ reading
 class Aside(NamedTuple):
-    """A signal that did not fit what the code waited for."""
+    """A signal that was set aside because it was not what the code expected."""
 
     id: str
     name: str
@@ -195,26 +198,26 @@ def _aside_prefix(run_id: RunId) -> bytes:
 
 
 def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
-    """Return the signals of a run that were set aside, by their ids."""
+    """Return the signals of a run that were set aside, ordered by id."""
     prefix = _aside_prefix(run_id)
-    found = []
+    signals = []
     for key, data in reader.scan(prefix):
         name, payload, reason, at = unpack_record(data)
-        found.append(Aside(key[len(prefix) :].decode(), name, unpack(payload), reason, at))
-    return found
+        signals.append(Aside(key[len(prefix) :].decode(), name, unpack(payload), reason, at))
+    return signals
 
 
 def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Value] | None:
-    """Return whether an update was taken, and its answer or failure; None before it is answered.
+    """Return ``(accepted, response or failure)`` for an update; None while it has no response.
 
-    It is answered once the cells are there that it leads to.
+    A response becomes visible only once the checkpoints that result from the update are committed.
     """
     run = runs.find(reader, run_id)
-    told = None if run is None else _answer(reader, run, update_id)
-    return None if told is None else (told[0], unpack(told[1]))
+    response = None if run is None else _stored_response(reader, run, update_id)
+    return None if response is None else (response[0], unpack(response[1]))
 
 
-def _answer(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
+def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
     seen = reader.get(UPDATE.seen_key(run.id, update_id))
     match [] if seen is None or run.behind == update_id else unpack_record(seen):
         case [_, _, bool(ok), bytes(data)]:

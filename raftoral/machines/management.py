@@ -1,24 +1,39 @@
 """The state machine of group 0: nodes, groups, the slot table, and the registry of definitions.
 
-It never sees the state of a run. `apply` is total: a bad command is a refusal. Keys: ``C`` cluster,
-``n/<id>`` nodes, ``q/<id>`` those of them that are to leave, ``x/<id>`` nodes that are gone,
-``j/<nonce>`` joins, ``g/<id>`` the members that a group is meant to have, ``a/<id>`` those that it
-had when it last told, ``o/<id>`` nodes that were moved out of it and may still have its data,
-``i/<id>`` the node that it grows by, until that votes, ``R`` the number of replicas, if it is not three,
-``l/<id>`` nodes in memory that learn it, ``d/...`` definitions, ``c`` clock, ``f`` the
-format, if it is not the first, ``K`` the mark of the codec, if values are encrypted.
+It never sees the state of a run. `apply` accepts any input: an invalid command produces a refusal.
 
-A node without a disk forgets its votes when it stops. So if it joins nodes with disks it never votes: it
-learns some groups, can own their runs, and keeps these groups until it leaves. If no node has a disk when it
-joins, it votes, and goes on to vote when nodes with disks join: they could not replace all voters at once.
+Keys::
 
-A node leaves in three steps, so that whoever leads can go on with it at any time: it is marked
-(`RemoveNode`), the groups change their members and tell so (`Placed`), and once no execution group
-has it any more, it is forgotten (`ForgetNode`). Its id stays known as gone, and is never given again.
+    C          the cluster
+    c          clock
+    f          the format, unless it is the first
+    R          the number of replicas, unless it is three
+    K          the codec's mark, if values are encrypted
+    n/<id>     nodes
+    q/<id>     nodes that are leaving
+    x/<id>     nodes that have left
+    j/<nonce>  joins
+    g/<id>     a group's target voters
+    l/<id>     its target learners, which are in-memory nodes
+    a/<id>     the members that it last reported
+    o/<id>     nodes that were moved out of it and may still have its data
+    i/<id>     the node that it is growing by, until that node votes
+    d/...      definitions
 
-A node that stays may be moved out of a group (`MoveMember`), for balance. It removes its data once the
-group has told that it is out, and says so (`Closed`); until then it cannot come back to the group.
-The same moves take the groups to another number of replicas (`SetReplicas`), one member at a time.
+A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it
+never votes. It becomes a learner in some groups, can own their runs, and stays in these groups until it leaves.
+If no node has a disk when it joins, it votes. It keeps voting when nodes with disks join later, because they
+could not replace all voters at the same time.
+
+A node leaves in three steps, so that any leader can continue the removal at any point:
+
+1. The node is marked as leaving (`RemoveNode`).
+2. The groups change their members and report them (`Placed`).
+3. Once it is in no execution group, the node is removed (`ForgetNode`). Its id is never reused.
+
+A node can also be moved out of a single group for balance (`MoveMember`). Once the group has reported members
+without it, the node deletes its data and reports that (`Closed`). Until then it cannot rejoin the group. The same
+moves take the groups to a new number of replicas (`SetReplicas`), one member at a time.
 """
 
 from __future__ import annotations
@@ -46,7 +61,7 @@ GROUPS_MAX: Final = 256
 NAME_LENGTH_MAX: Final = 200
 REPLICA_COUNTS: Final = (3, 5)
 MANAGEMENT_VOTERS_MAX: Final = 5
-"""As many as the largest execution group has, whatever the number of replicas is."""
+"""The size of the largest possible execution group, regardless of the configured number of replicas."""
 _CLUSTER, _CLOCK = b"C", b"c"
 FORMAT: Final = b"f"
 REPLICAS: Final = b"R"
@@ -56,7 +71,7 @@ Result: TypeAlias = "list[Any]"
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One node: its name, and where its peers and its users reach it."""
+    """A node of the cluster: its name, and its addresses for peers and for HTTP clients."""
 
     id: NodeId
     name: str
@@ -76,19 +91,19 @@ class Deployed:
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """A node came, moved or is to leave, or a group is meant to have other members."""
+    """A node joined, changed its address or is leaving, or a group's target members changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeForgotten:
-    """A node left the cluster for good."""
+    """A node has left the cluster permanently."""
 
     node: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Amended:
-    """A deployed version has other code now."""
+    """The code of a deployed version was replaced."""
 
     definition: Definition
 
@@ -110,7 +125,7 @@ CODEC: Final = b"K"
 
 
 def codec_mark(reader: Reader) -> bytes:
-    """Return what tells the cluster's codec from others; empty if it encrypts nothing."""
+    """Return the mark that identifies the cluster's codec; empty if the cluster does not encrypt."""
     return reader.get(CODEC) or b""
 
 
@@ -120,14 +135,14 @@ def cluster_format(reader: Reader) -> int:
 
 
 def replicas(reader: Reader) -> int:
-    """Return how many voters each execution group is to have."""
+    """Return the target number of voters per execution group."""
     return int.from_bytes(reader.get(REPLICAS) or b"", "big") or commands.REPLICAS
 
 
 def size_kept(reader: Reader, group: GroupId) -> int:
-    """Return up to how many members the free places of a group are filled at once: as many as it has had.
+    """Return the size up to which a group's vacancies are filled immediately: the size that it already had.
 
-    Growth beyond that is the planner's, which copies few groups at a time.
+    Growth beyond that is left to the planner, which copies only a few groups at a time.
     """
     wanted = replicas(reader)
     if wanted == commands.REPLICAS:
@@ -136,12 +151,12 @@ def size_kept(reader: Reader, group: GroupId) -> int:
 
 
 def incoming(reader: Reader, group: GroupId) -> NodeId:
-    """Return the node that a group grows by and that does not vote yet; `NOBODY` if there is none."""
+    """Return the node that is being added to a group and does not vote yet; `NOBODY` if there is none."""
     return next(iter(_members_of(reader, b"i/", group)), NOBODY)
 
 
 def nodes(reader: Reader) -> Iterator[Node]:
-    """Yield every node, also one that is to leave, by id."""
+    """Yield all nodes, including leaving ones, ordered by id."""
     return map(_node_of, reader.scan(b"n/"))
 
 
@@ -155,12 +170,12 @@ def node(reader: Reader, node_id: NodeId) -> Node | None:
 
 
 def leaving(reader: Reader) -> list[NodeId]:
-    """Return the nodes that are to leave and have not left yet."""
+    """Return the nodes whose removal has started but not finished."""
     return _ids(reader, b"q/")
 
 
 def leave_grace(reader: Reader, node_id: NodeId) -> Millis | None:
-    """Return how long the attempts of a leaving node have to end, if its removal says so."""
+    """Return the grace period for a leaving node's attempts; None if its removal did not specify one."""
     data = reader.get(b"q/" + node_id.to_bytes(4, "big"))
     return Millis(unpack_record(data)[0]) if data else None
 
@@ -170,39 +185,39 @@ def _ids(reader: Reader, prefix: bytes) -> list[NodeId]:
 
 
 def staying(reader: Reader) -> list[NodeId]:
-    """Return the nodes that are not to leave, by id."""
-    going = leaving(reader)
-    return [each for each in _ids(reader, b"n/") if each not in going]
+    """Return the nodes that are not leaving, ordered by id."""
+    leaving_ids = leaving(reader)
+    return [each for each in _ids(reader, b"n/") if each not in leaving_ids]
 
 
 def gone(reader: Reader) -> dict[NodeId, Node]:
-    """Return the nodes that have left, as they were known."""
+    """Return the last records of the nodes that have left."""
     return {each.id: each for each in map(_node_of, reader.scan(b"x/"))}
 
 
 def is_gone(reader: Reader, node_id: NodeId) -> bool:
-    """Tell whether the node was in the cluster and has left."""
+    """Return whether the node was in the cluster and has left."""
     return reader.get(b"x/" + node_id.to_bytes(4, "big")) is not None
 
 
 def may_vote(reader: Reader) -> list[NodeId]:
-    """Return the nodes that stay and may vote, by id: all but those in memory that joined disks."""
-    going = leaving(reader)
-    return [each.id for each in nodes(reader) if each.id not in going and not each.learns]
+    """Return the nodes that may vote, ordered by id: all except leaving nodes and in-memory learners."""
+    leaving_ids = leaving(reader)
+    return [each.id for each in nodes(reader) if each.id not in leaving_ids and not each.learns]
 
 
 def management_voters(reader: Reader) -> list[NodeId]:
-    """Return the nodes that are to vote in group 0: the first five that may; the others learn."""
+    """Return the target voters of group 0: the first five nodes that may vote. The others are learners."""
     return may_vote(reader)[:MANAGEMENT_VOTERS_MAX]
 
 
 def groups(reader: Reader) -> dict[GroupId, list[NodeId]]:
-    """Return the voters that each execution group is meant to have."""
+    """Return the target voters of each execution group."""
     return _members(reader, b"g/")
 
 
 def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
-    """Return the nodes in memory that are meant to learn execution groups; only groups with some."""
+    """Return the target learners (in-memory nodes) of each execution group that has any."""
     return _members(reader, b"l/")
 
 
@@ -214,13 +229,13 @@ def _members(reader: Reader, prefix: bytes) -> dict[GroupId, list[NodeId]]:
 
 
 def _members_of(reader: Reader, prefix: bytes, group: GroupId) -> list[NodeId]:
-    """Return the same for one group, without reading all others."""
+    """Return one group's entry of `_members`, without reading the others."""
     data = reader.get(prefix + group.to_bytes(4, "big"))
     return [] if data is None else [NodeId(each) for each in unpack_record(data)]
 
 
 def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
-    """Return which members a group last told, as of which index of its log; None before it did."""
+    """Return the log index and the members of a group's last report; None before its first."""
     data = reader.get(b"a/" + group.to_bytes(4, "big"))
     if data is None:
         return None
@@ -229,49 +244,49 @@ def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
 
 
 def voters_told(reader: Reader, group: GroupId) -> list[NodeId]:
-    """Return who votes in an execution group, as far as group 0 knows, or is about to."""
-    told = placed(reader, group)
-    if told is None:
+    """Return an execution group's current and imminent voters, according to group 0."""
+    reported = placed(reader, group)
+    if reported is None:
         return _members_of(reader, b"g/", group)
-    learning = [each.id for each in nodes(reader) if each.learns]
-    return [each for each in told[1] if each not in learning]
+    learner_ids = [each.id for each in nodes(reader) if each.learns]
+    return [each for each in reported[1] if each not in learner_ids]
 
 
 def resting(reader: Reader) -> list[GroupId]:
-    """Return the groups that have reported exactly the members that they are meant to have."""
-    learning = learners(reader)
+    """Return the groups whose reported members equal their target members."""
+    by_group = learners(reader)
     return [
         group
         for group, members in groups(reader).items()
-        if (told := placed(reader, group)) is not None
-        and told[1] == sorted([*members, *learning.get(group, ())])
+        if (reported := placed(reader, group)) is not None
+        and reported[1] == sorted([*members, *by_group.get(group, ())])
     ]
 
 
 def moved_out(reader: Reader, group: GroupId) -> list[NodeId]:
-    """Return the nodes that gave their place in a group away and may still have its data."""
+    """Return the nodes that were moved out of a group and may still have its data."""
     return _members_of(reader, b"o/", group)
 
 
 def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
-    """Tell whether a node may get a place in a group.
+    """Return whether a node may be added to a group.
 
-    One that was moved out may still have to remove its data, and must not do so as a member again. But
-    as long as the group itself has not told that it is out, it keeps everything, and can stay.
+    A node that was moved out may still have to delete its data, and must not do that after rejoining. But until
+    the group reports members without it, the node deletes nothing and can simply stay.
     """
     if node_id not in moved_out(reader, group):
         return True
-    told = placed(reader, group)
-    return told is not None and node_id in told[1]
+    reported = placed(reader, group)
+    return reported is not None and node_id in reported[1]
 
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
-    """Tell whether an execution group has the node as a member, or may have."""
-    learning = learners(reader)
+    """Return whether the node is, or may be, a member of any execution group."""
+    by_group = learners(reader)
     return any(
-        node_id in (*members, *learning.get(group, ()))
-        or (told := placed(reader, group)) is None
-        or node_id in told[1]
+        node_id in (*members, *by_group.get(group, ()))
+        or (reported := placed(reader, group)) is None
+        or node_id in reported[1]
         for group, members in groups(reader).items()
     )
 
@@ -279,34 +294,39 @@ def is_placed(reader: Reader, node_id: NodeId) -> bool:
 def after_removal(
     reader: Reader, node_id: NodeId, living: Collection[NodeId]
 ) -> dict[GroupId, list[NodeId]]:
-    """Return who the groups, group 0 among them, are meant to have without a node.
+    """Return the target voters of every group, including group 0, once a node is removed.
 
-    Free places go to those of ``living`` that stay, each to the one with the fewest places.
+    Each vacancy goes to the node in ``living`` that has the fewest replicas and is not leaving.
     """
     rest = [each for each in may_vote(reader) if each != node_id]
     without = {
         group: [each for each in members if each != node_id]
         for group, members in groups(reader).items()
     }
-    after = _filled(reader, without, [each for each in rest if each in living])
+    after = _fill_vacancies(reader, without, [each for each in rest if each in living])
     return {MANAGEMENT: rest[:MANAGEMENT_VOTERS_MAX], **after}
 
 
 def filled(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[NodeId]]:
-    """Return the members that groups are meant to have once ``living`` nodes took free places."""
-    return _filled(reader, groups(reader), [each for each in may_vote(reader) if each in living])
+    """Return the target voters of each group once its vacancies are filled from ``living``."""
+    return _fill_vacancies(
+        reader, groups(reader), [each for each in may_vote(reader) if each in living]
+    )
 
 
-def _filled(
-    reader: Reader, meant: dict[GroupId, list[NodeId]], candidates: Sequence[NodeId], size: int = 0
+def _fill_vacancies(
+    reader: Reader,
+    targets: dict[GroupId, list[NodeId]],
+    candidates: Sequence[NodeId],
+    size: int = 0,
 ) -> dict[GroupId, list[NodeId]]:
-    """Give free places to ``candidates``: the fewest places first, then the lowest id.
+    """Fill vacancies from ``candidates``, preferring the node with the fewest replicas, then the lowest id.
 
     Groups are filled up to ``size``, by default up to `size_kept`.
     """
-    load = Counter(each for members in meant.values() for each in members)
+    load = Counter(each for members in targets.values() for each in members)
     filled = {}
-    for group, members in meant.items():
+    for group, members in targets.items():
         filled[group] = members = list(members)
         while len(members) < (size or size_kept(reader, group)):
             free = [
@@ -323,7 +343,7 @@ def _filled(
 
 
 def group_of_slot(reader: Reader, slot: int) -> GroupId:
-    """Return the execution group that owns ``slot``; slots are dealt round robin, for good."""
+    """Return the execution group that owns ``slot``. Slots are assigned round robin and never move."""
     formed = cluster(reader)
     if formed is None:
         raise CorruptionError("group 0 has not formed a cluster")
@@ -340,7 +360,7 @@ def slots_of(group: GroupId, group_count: int) -> bytes:
 
 # ------------------------------------------------------------------ applying
 class Management:
-    """`raftoral.machines.base.StateMachine` of group 0; it keeps no state of its own."""
+    """The `raftoral.machines.base.StateMachine` of group 0. All its state is in the transaction."""
 
     def apply(
         self, index: Index, at: Millis, command: bytes, txn: Transaction
@@ -351,7 +371,7 @@ class Management:
         try:
             match commands.decode(command):
                 case commands.FormCluster() as form:
-                    return _form(txn, form)
+                    return _form_cluster(txn, form)
                 case commands.SetReplicas(count):
                     _put_replicas(txn, count)
                     return ["ok"], (TopologyChanged(),)
@@ -369,12 +389,12 @@ class Management:
                     return _remove_node(txn, remove)
                 case commands.FillGroups(living):
                     return _fill_groups(txn, living)
-                case commands.Placed() as told:
-                    return _place(txn, told)
+                case commands.Placed() as placement:
+                    return _record_placement(txn, placement)
                 case commands.MoveMember() as swap:
                     return _move_member(txn, swap)
                 case commands.Closed() as closed:
-                    return _close(txn, closed)
+                    return _record_closed(txn, closed)
                 case commands.SetZone(node_id, zone):
                     return _set_zone(txn, node_id, zone)
                 case commands.ForgetNode(node_id):
@@ -386,7 +406,7 @@ class Management:
                 case commands.DeployAll() as deploy:
                     return _deploy_all(txn, index, now, deploy)
                 case commands.SetStanding() as new:
-                    return _stand(txn, now, new)
+                    return _set_standing(txn, now, new)
                 case commands.RollBack(name, version, since, bad, total):
                     seen = Outcomes(bad, total)
                     return ["ok", catalog.roll_back(txn, name, version, since, seen, now)], ()
@@ -398,7 +418,7 @@ class Management:
                     return ["ok"], ()
                 case commands.UseCodec(mark):
                     if codec_mark(txn) not in (b"", mark):
-                        why = "this cluster has other keys; start the node with its key file"
+                        why = "this cluster uses different encryption keys; start the node with its key file"
                         return ["refused", "codec_failed", why], ()
                     txn.put(CODEC, mark)
                     return ["ok"], ()
@@ -422,19 +442,19 @@ class Management:
             return ["refused", error.code, str(error)], (Unreadable(str(error)),)
 
     def clock(self, reader: Reader) -> Millis:
-        """Return the stamp of the newest entry applied."""
+        """Return the timestamp of the last applied entry."""
         return Millis(int.from_bytes(reader.get(_CLOCK) or b"", "big"))
 
 
-def _form(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
+def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
     name, count = form.cluster, form.groups
     formed = cluster(txn)
     if formed is not None:
         if formed[1] == count:
             return ["ok", formed[0]], ()
         raise UsageError(
-            f"this cluster was formed with {formed[1]} execution groups, which is fixed; "
-            f"it cannot have {count}. Leave --groups out"
+            f"this cluster was created with {formed[1]} execution groups, and that number "
+            f"cannot be changed to {count}; omit --groups"
         )
     if not 1 <= count <= GROUPS_MAX:
         raise UsageError(f"a cluster has 1 to {GROUPS_MAX} execution groups, not {count}")
@@ -451,7 +471,7 @@ def check_replicas(count: object) -> None:
     """Raise `UsageError` unless a cluster can have this number of replicas."""
     if not isinstance(count, int) or count not in REPLICA_COUNTS:
         raise UsageError(
-            f"replicas is 3, which survives one failure, or 5, which survives two; not {count!r:.40}"
+            f"replicas must be 3, which survives one failure, or 5, which survives two; not {count!r:.40}"
         )
 
 
@@ -465,9 +485,9 @@ def _put_replicas(txn: Transaction, count: int) -> None:
 
 def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, Sequence[Event]]:
     if command.format > NEWEST:
-        raise ReleaseTooOld(f"what release {command.release} brought")
+        raise ReleaseTooOld(f"a switch to the format of release {command.release}")
     if not {each.id for each in nodes(txn)} <= {*command.nodes}:
-        return ["refused", "stale", "another node has joined meanwhile; try again"], ()
+        return ["refused", "stale", "another node has joined in the meantime; try again"], ()
     _put_format(txn, command.format)
     return ["ok"], (TopologyChanged(),)
 
@@ -480,48 +500,48 @@ def _put_format(txn: Transaction, number: int) -> None:
 
 
 def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequence[Event]]:
-    """Give the next id, and a place in every group that has one free; a node in memory only learns."""
+    """Assign the next node id, and add the node to every group with a vacancy, or to some as a learner."""
     if not command.nonce:
-        raise UsageError("a joining node brings a nonce, so that it may ask again")
+        raise UsageError("a joining node must send a nonce, so that its request can be repeated")
     joined = txn.get(b"j/" + command.nonce.encode())
     if joined is not None:
-        known = NodeId(int.from_bytes(joined, "big"))
-        if is_gone(txn, known):
+        node_id = NodeId(int.from_bytes(joined, "big"))
+        if is_gone(txn, node_id):
             raise UsageError(
-                f"the node of this data folder, {known}, was removed from the cluster; start with "
+                f"the node of this data folder, {node_id}, was removed from the cluster; start with "
                 "an empty --data folder to join as a new node"
             )
-        return ["ok", known], ()
+        return ["ok", node_id], ()
     if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
         raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
     present = list(nodes(txn))
-    new = NodeId(max((*(each.id for each in present), *gone(txn)), default=0) + 1)
-    stay = staying(txn)
-    former = node(txn, command.replaces) if command.replaces in stay else None
-    name = command.name or (former.name if former is not None else f"node-{new}")
-    # In format 1 a leaving node keeps its name, and all nodes must decide alike.
+    new_id = NodeId(max((*(each.id for each in present), *gone(txn)), default=0) + 1)
+    remaining = staying(txn)
+    former = node(txn, command.replaces) if command.replaces in remaining else None
+    name = command.name or (former.name if former is not None else f"node-{new_id}")
+    # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
     named = [
         each
         for each in present
-        if each.id in stay or not supports(cluster_format(txn), "former_names")
+        if each.id in remaining or not supports(cluster_format(txn), "former_names")
     ]
     if any(each.name == name and each != former for each in named):
         raise UsageError(
             f"a node called {name!r} is in the cluster already; start this one with another --name"
         )
-    learns = command.in_memory and _has_to_learn(
-        former, [each for each in present if each.id in stay]
+    is_learner = command.in_memory and _is_learner(
+        former, [each for each in present if each.id in remaining]
     )
-    txn.put(b"j/" + command.nonce.encode(), new.to_bytes(4, "big"))
+    txn.put(b"j/" + command.nonce.encode(), new_id.to_bytes(4, "big"))
     _put_node(
         txn,
         Node(
-            new,
+            new_id,
             name,
             command.address,
             command.http,
             in_memory=command.in_memory,
-            learns=learns,
+            learns=is_learner,
         ),
     )
     if former is not None:
@@ -529,38 +549,38 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
         _put_groups(
             txn,
             {
-                group: [new if each == former.id else each for each in members]
+                group: [new_id if each == former.id else each for each in members]
                 for group, members in groups(txn).items()
             },
         )
-    if learns:
-        _let_learn(txn, new)
+    if is_learner:
+        _assign_learner_groups(txn, new_id)
     else:
-        _put_groups(txn, _filled(txn, groups(txn), [new], replicas(txn)))
-    return ["ok", new], (TopologyChanged(),)
+        _put_groups(txn, _fill_vacancies(txn, groups(txn), [new_id], replicas(txn)))
+    return ["ok", new_id], (TopologyChanged(),)
 
 
-def _has_to_learn(former: Node | None, stay: list[Node]) -> bool:
-    """Tell whether a node in memory only learns; refuse it the place of one with a disk."""
+def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
+    """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk."""
     if former is None:
-        return any(not each.in_memory for each in stay)
+        return any(not each.in_memory for each in remaining)
     if not former.in_memory:
         raise UsageError(
-            f"this node would take the place of node {former.id} ({former.name}), which has a data "
+            f"this node would replace node {former.id} ({former.name}), which has a data "
             f"folder; start it with --data, or run `raftoral nodes remove {former.id}` first"
         )
     return former.learns
 
 
-def _let_learn(txn: Transaction, new: NodeId) -> None:
-    """Choose the groups of a node in memory, for good: those that the fewest learn.
+def _assign_learner_groups(txn: Transaction, node_id: NodeId) -> None:
+    """Assign an in-memory node permanently to the groups with the fewest learners.
 
-    It gets the share that it would have if all nodes had equally many places.
+    It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
-    learning = {group: learners(txn).get(group, []) for group in groups(txn)}
-    share = -(-replicas(txn) * len(learning) // len(staying(txn)))
-    for group in sorted(learning, key=lambda each: (len(learning[each]), each))[:share]:
-        txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*learning[group], new]))
+    by_group = {group: learners(txn).get(group, []) for group in groups(txn)}
+    share = -(-replicas(txn) * len(by_group) // len(staying(txn)))
+    for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
+        txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
 
 
 def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
@@ -575,8 +595,8 @@ def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
                 txn.delete(key)
 
 
-def _put_groups(txn: Transaction, meant: dict[GroupId, list[NodeId]]) -> None:
-    for group, members in meant.items():
+def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
+    for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
         _put_moved_out(txn, group, [each for each in moved_out(txn, group) if each not in members])
         if incoming(txn, group) not in (NOBODY, *members):
@@ -591,7 +611,7 @@ def _put_moved_out(txn: Transaction, group: GroupId, out: list[NodeId]) -> None:
 
 
 def _put_node(txn: Transaction, new: Node) -> None:
-    # Without fields that say nothing new, so that states of two releases are equal.
+    # Omit trailing defaults, so that the states of two releases are equal.
     record = [new.name, new.address, new.http, new.zone, new.in_memory, new.learns]
     while not record[-1] and len(record) > 3:
         record.pop()
@@ -599,36 +619,36 @@ def _put_node(txn: Transaction, new: Node) -> None:
 
 
 def _move_node(txn: Transaction, command: commands.MoveNode) -> tuple[Result, Sequence[Event]]:
-    known = node(txn, command.node)
-    if known is None:
+    existing = node(txn, command.node)
+    if existing is None:
         raise UsageError(f"no node {command.node} is in the cluster")
-    _put_node(txn, replace(known, address=command.address, http=command.http))
+    _put_node(txn, replace(existing, address=command.address, http=command.http))
     return ["ok"], (TopologyChanged(),)
 
 
 def _set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequence[Event]]:
-    known = node(txn, node_id)
-    if known is None:
+    existing = node(txn, node_id)
+    if existing is None:
         raise UsageError(f"no node {node_id} is in the cluster")
     if len(zone) > NAME_LENGTH_MAX:
         raise UsageError(f"a zone's name has at most {NAME_LENGTH_MAX} characters")
-    _put_node(txn, replace(known, zone=zone))
+    _put_node(txn, replace(existing, zone=zone))
     return ["ok"], (TopologyChanged(),)
 
 
 # ------------------------------------------------------------------ moving
 def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
-    """Write who is meant to have a place, if the group is at rest; or take a move back."""
+    """Change a group's target voters. The group must be stable, unless this move reverts an earlier one."""
     members = _members_of(txn, b"g/", move.group)
     free = (
         move.into in may_vote(txn)
         and move.into not in members
         and may_enter(txn, move.group, move.into)
     )
-    changes = move.group not in resting(txn) and move.into not in moved_out(txn, move.group)
-    leaves = move.out in members if move.out else may_grow(txn, members)
-    enters = free if move.into else may_shrink(txn, members)
-    if not leaves or not enters or changes:
+    is_changing = move.group not in resting(txn) and move.into not in moved_out(txn, move.group)
+    may_leave = move.out in members if move.out else may_grow(txn, members)
+    may_join = free if move.into else may_shrink(txn, members)
+    if not may_leave or not may_join or is_changing:
         return ["refused", "stale", f"group {move.group} has changed, or is changing"], ()
     after = [each for each in (*members, move.into) if each not in (move.out, NOBODY)]
     _put_groups(txn, {move.group: after})
@@ -640,19 +660,23 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
 
 
 def may_grow(reader: Reader, members: Collection[NodeId]) -> bool:
-    """Return whether a move may add a voter to these. The first three places are filled without one."""
+    """Return whether a move may add a voter to ``members``. The first three voters are added without a move."""
     return commands.REPLICAS <= len(members) < replicas(reader)
 
 
 def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
-    """Return whether a move may drop one of these voters."""
+    """Return whether a move may remove a voter from ``members``."""
     return len(members) > replicas(reader)
 
 
-def _close(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
-    told = placed(txn, command.group)
-    if told is None or told[0] != command.index or command.node in told[1]:
-        return ["refused", "stale", f"group {command.group} has told of other members since"], ()
+def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
+    reported = placed(txn, command.group)
+    if reported is None or reported[0] != command.index or command.node in reported[1]:
+        return [
+            "refused",
+            "stale",
+            f"group {command.group} has since reported different members",
+        ], ()
     out = [each for each in moved_out(txn, command.group) if each != command.node]
     _put_moved_out(txn, command.group, out)
     return ["ok"], ()
@@ -660,7 +684,7 @@ def _close(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence
 
 # ------------------------------------------------------------------ leaving
 def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result, Sequence[Event]]:
-    """Mark a node as one that is to leave, and give its places to others."""
+    """Mark a node as leaving, and assign its replicas to other nodes."""
     if is_gone(txn, command.node):
         return ["ok", "gone"], ()
     if node(txn, command.node) is None:
@@ -671,8 +695,8 @@ def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result
     if may_vote(txn) == [command.node]:
         last = "that stays" if staying(txn) == [command.node] else "that votes"
         raise UsageError(
-            f"node {command.node} is the last one {last}, and a cluster needs one; to give the "
-            "cluster up, stop it and delete its data folder"
+            f"node {command.node} is the last one {last}, and a cluster needs one; to "
+            "discard the cluster, stop the node and delete its data folder"
         )
     after = after_removal(txn, command.node, command.living)
     del after[MANAGEMENT]
@@ -693,13 +717,13 @@ def _fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequen
     return ["ok"], (TopologyChanged(),) if after != before else ()
 
 
-def _place(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
-    """Note who is in a group, unless that is older than what is known."""
+def _record_placement(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
+    """Store a group's reported members, unless a newer report is stored."""
     if command.group not in groups(txn):
         raise UsageError(f"no execution group {command.group} is in the cluster")
-    told = placed(txn, command.group)
-    if told is not None and command.index <= told[0]:
-        return ["refused", "stale", "the members of a later index are known"], ()
+    reported = placed(txn, command.group)
+    if reported is not None and command.index <= reported[0]:
+        return ["refused", "stale", "a newer report of the members is stored"], ()
     record = pack_record([command.index, sorted(set(command.members))])
     txn.put(b"a/" + command.group.to_bytes(4, "big"), record)
     return ["ok"], ()
@@ -711,7 +735,7 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
     key = node_id.to_bytes(4, "big")
     record = txn.get(b"n/" + key)
     if record is None or node_id not in leaving(txn) or is_placed(txn, node_id):
-        return ["refused", "stale", f"node {node_id} is in a group, or is not to leave"], ()
+        return ["refused", "stale", f"node {node_id} is still in a group, or is not leaving"], ()
     txn.put(b"x/" + key, record)
     txn.delete(b"n/" + key)
     txn.delete(b"q/" + key)
@@ -742,29 +766,29 @@ def _definition(data: bytes) -> Definition:
 def _deploy(
     txn: Transaction, index: Index, now: Millis, data: bytes
 ) -> tuple[Result, Sequence[Event]]:
-    """Add the definition of a node that has its code.
+    """Add a definition on behalf of a node that has its code.
 
-    Runs of the version before go on to begin until other nodes have the code too: if this one died, nobody
-    could go on with a run of the new version.
+    New runs keep using the previous version until other nodes have the code too. Otherwise, if this node died, no
+    node could continue a run of the new version.
     """
     definition = _definition(data)
-    begins = catalog.Standing()
+    standing = catalog.Standing()
     if supports(cluster_format(txn), "standing"):
         before = catalog.for_new_runs(txn, definition.name)
-        waits = (
+        is_draft = (
             definition.kind == "python"
             and before is not None
             and before.version < definition.version
             and len(staying(txn)) > 1
         )
-        begins = catalog.Standing(catalog.DRAFT if waits else catalog.ACTIVE, now)
-    added, refusal = catalog.add(txn, definition, begins)
+        standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
+    added, refusal = catalog.add(txn, definition, standing)
     if refusal:
         return ["refused", "definition_refused", refusal], ()
-    if begins.state == catalog.ACTIVE:
+    if standing.state == catalog.ACTIVE:
         catalog.enact(
             txn, definition.name, definition.version, now
-        )  # It was deployed without code.
+        )  # It may have been deployed earlier as a draft, without code.
     return ["ok", added, index], (Deployed(definition),) if added else ()
 
 
@@ -773,14 +797,14 @@ def _deploy_all(
 ) -> tuple[Result, Sequence[Event]]:
     if command.checked_against and len(command.definitions) != len(command.checked_against):
         raise UsageError("either all definitions were checked against what is deployed, or none")
-    by_whom = catalog.Standing(
+    standing = catalog.Standing(
         at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
     )
     added, refusal = catalog.add_all(
         txn,
         [*map(_definition, command.definitions)],
         command.checked_against,
-        by_whom,
+        standing,
         command.checks,
     )
     if refusal:
@@ -788,7 +812,7 @@ def _deploy_all(
     return ["ok", [[each.name, each.version] for each in added], index], [*map(Deployed, added)]
 
 
-def _stand(
+def _set_standing(
     txn: Transaction, now: Millis, command: commands.SetStanding
 ) -> tuple[Result, Sequence[Event]]:
     if command.state not in catalog.STATES:

@@ -1,6 +1,6 @@
-"""Which member of the group acts for a run: members that are up, owners, their epochs.
+"""Assign runs to owners, and track which members of the group are up.
 
-The rule it keeps: each change of the owner is a new epoch, the index of the entry that made it.
+Every change of owner starts a new epoch, whose number is the index of the entry that made the change.
 """
 
 from __future__ import annotations
@@ -26,176 +26,178 @@ if TYPE_CHECKING:
 
 NOBODY_YET: Final = "no member of the group is up yet"
 
-LACKING_MAX: Final = 1_000
-"""How many versions that nodes lack are remembered; the nodes report any other one again."""
+MISSING_CODE_MAX: Final = 1_000
+"""How many (node, version) pairs of missing code are kept. Nodes report any dropped pair again."""
 
 LOSSES_KEPT: Final = 16
-"""How many lost owners of a run are remembered, and how many starts of a member."""
+"""How many owner losses are kept per run, and how many starts per member."""
 
 
 def losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
-    """Return when a run lost an owner, the oldest first, on the group's clock.
+    """Return the times at which a run lost its owner, oldest first, on the group's clock.
 
-    An owner that was started again has lost what it had under way, however soon it was back.
+    A restart of the owner counts as a loss, however quick it was, because its attempts in flight are gone.
     """
-    since = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
-    return (*run.losses, *map(Millis, since))[-LOSSES_KEPT:]
+    restarts = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
+    return (*run.losses, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
 def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
-    """Return those of `losses` whose owner stopped or left on purpose: they never count towards parking."""
+    """Return the `losses` whose owner stopped or left on purpose. They never count towards parking."""
     starts = _starts(reader, run.owner)
-    since = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
-    return (*run.planned, *map(Millis, since))[-LOSSES_KEPT:]
+    restarts = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
+    return (*run.planned, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
 def is_stopping(reader: Reader, node: NodeId) -> bool:
-    """Return whether a member stops or leaves on purpose."""
+    """Return whether a member is stopping or leaving on purpose."""
     return reader.get(keyspace.stopping_key(node)) is not None
 
 
 def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
-    """Return the last starts of a member: the index of its entry, when, and True after a planned stop."""
+    """Return a member's recent starts as ``[index, time]``, with True appended after a planned stop."""
     data = reader.get(keyspace.starts_key(node))
     return [] if data is None else unpack_record(data)
 
 
-def own_slots(step: CommandContext, command: commands.OwnSlots) -> Result:
+def own_slots(context: CommandContext, command: commands.OwnSlots) -> Result:
     """Store the slots that the group owns."""
     if len(command.bitmap) != SLOTS // 8:
         raise UsageError(f"a slot map has {SLOTS // 8} bytes, not {len(command.bitmap)}")
-    step.txn.put(runs.SLOT_MAP, command.bitmap)
+    context.txn.put(runs.SLOT_MAP, command.bitmap)
     return ["ok"]
 
 
-def publish(step: CommandContext, command: commands.Publish) -> Result:
-    """Note a member that is up; a new incarnation of it gets the parked runs to try."""
+def publish(context: CommandContext, command: commands.Publish) -> Result:
+    """Mark a member as up, and assign it the parked runs that have no owner."""
     if command.node == NOBODY:
         raise UsageError("node 0 is nobody")
-    known = runs.members(step.txn)
-    if known.get(command.node) == (command.incarnation, True):
+    members = runs.members(context.txn)
+    if members.get(command.node) == (command.incarnation, True):
         return ["ok", "known"]
-    former, stopping = known.get(command.node, ("",))[0], is_stopping(step.txn, command.node)
+    former, stopping = members.get(command.node, ("",))[0], is_stopping(context.txn, command.node)
     if former != command.incarnation:
-        start = [step.index, step.now]
+        start = [context.index, context.now]
         if stopping or (command.stopped and command.stopped == former):
             start.append(True)
-        starts = [*_starts(step.txn, command.node), start][-LOSSES_KEPT:]
-        step.txn.put(keyspace.starts_key(command.node), pack_record(starts))
+        starts = [*_starts(context.txn, command.node), start][-LOSSES_KEPT:]
+        context.txn.put(keyspace.starts_key(command.node), pack_record(starts))
     if stopping:
-        step.txn.delete(keyspace.stopping_key(command.node))
-    known[command.node] = (command.incarnation, True)
-    _store_members(step.txn, known)
-    _store_lacking(step.txn, [each for each in _lacking(step.txn) if each[0] != command.node])
-    for run_id in list(runs.parked_ids(step.txn)):
-        run = runs.find(step.txn, run_id)
+        context.txn.delete(keyspace.stopping_key(command.node))
+    members[command.node] = (command.incarnation, True)
+    _store_members(context.txn, members)
+    _store_missing_code(
+        context.txn, [each for each in _missing_code(context.txn) if each[0] != command.node]
+    )
+    for run_id in list(runs.parked_ids(context.txn)):
+        run = runs.find(context.txn, run_id)
         if run is not None and not run.owner:
-            _assign(step, run_id, command.node)
+            _assign(context, run_id, command.node)
     return ["ok", "published"]
 
 
-def take_over(step: CommandContext, command: commands.TakeOver) -> Result:
-    """Spread some runs of the lost node over the living members."""
+def take_over(context: CommandContext, command: commands.TakeOver) -> Result:
+    """Mark a member as down, and spread a batch of its runs over the members that are up."""
     if command.lost == NOBODY:
         raise UsageError("node 0 is nobody")
-    known = runs.members(step.txn)
-    if command.lost in known:
-        incarnation = known[command.lost][0]
+    members = runs.members(context.txn)
+    if command.lost in members:
+        incarnation = members[command.lost][0]
         if command.incarnation and command.incarnation != incarnation:
             return ["refused", "stale", "that member has restarted"]
-        known[command.lost] = (incarnation, False)
-        _store_members(step.txn, known)
+        members[command.lost] = (incarnation, False)
+        _store_members(context.txn, members)
         if command.planned:
-            step.txn.put(keyspace.stopping_key(command.lost), b"")
-    # The proposer's list may be old; a run that goes to a member that is down would rest there.
-    heirs = [node for node in command.members if known.get(node, ("", False))[1]]
-    moved = list(islice(runs.owned_ids(step.txn, command.lost), command.limit))
+            context.txn.put(keyspace.stopping_key(command.lost), b"")
+    # The proposer's list may be stale, and a run assigned to a member that is down would be stuck there.
+    successors = [node for node in command.members if members.get(node, ("", False))[1]]
+    moved = list(islice(runs.owned_ids(context.txn, command.lost), command.limit))
     for run_id in moved:
-        _assign(step, run_id, home_of(run_id, heirs), lost=True)
+        _assign(context, run_id, home_of(run_id, successors), lost=True)
     return ["ok", len(moved)]
 
 
-def hand_over(step: CommandContext, command: commands.HandOver) -> Result:
-    """Give a run to one member, or to one that has not given it up yet."""
-    run = runs.find(step.txn, command.run_id)
+def hand_over(context: CommandContext, command: commands.HandOver) -> Result:
+    """Move a run to the given member, or else to a member that has not yet refused it."""
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
         return ["refused", "stale", "the run has another owner"]
     if command.to:
-        if command.to not in runs.members_up(step.txn):
+        if command.to not in runs.members_up(context.txn):
             return ["refused", "stale", "that member is not up"]
-        _assign(step, run.id, command.to, lost=command.cut, on_purpose=command.planned)
+        _assign(context, run.id, command.to, lost=command.cut, on_purpose=command.planned)
         return ["ok", command.to]
     if command.lacks and run.owner:
-        lacking = _lacking(step.txn)
+        missing = _missing_code(context.txn)
         entry = [run.owner, run.name, run.version]
-        if entry not in lacking:
-            _store_lacking(step.txn, [*lacking, entry][-LACKING_MAX:])
+        if entry not in missing:
+            _store_missing_code(context.txn, [*missing, entry][-MISSING_CODE_MAX:])
     refused = tuple(dict.fromkeys((*run.refused, *filter(None, (run.owner,)))))
-    able = [node for node in runs.members_up(step.txn) if node not in refused]
-    home = home_of(run.id, able)
+    eligible = [node for node in runs.members_up(context.txn) if node not in refused]
+    new_owner = home_of(run.id, eligible)
     _assign(
-        step,
+        context,
         run.id,
-        home,
+        new_owner,
         reason=command.reason,
         refused=refused,
         lost=command.cut,
         on_purpose=command.planned,
     )
-    return ["ok", home]
+    return ["ok", new_owner]
 
 
-def migrate(step: CommandContext, command: commands.Migrate) -> Result:
-    """Give a run other code, which its owner has compared with the history."""
-    run = runs.find(step.txn, command.run_id)
+def migrate(context: CommandContext, command: commands.Migrate) -> Result:
+    """Switch a run to another version, which its owner has checked against the history."""
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or (run.epoch, run.chain) != (command.epoch, command.chain):
         return ["refused", "stale", "the run has gone on, or has another owner"]
-    new = without_fault(step, run)._replace(
+    new = without_fault(context, run)._replace(
         version=command.version,
         meaning_hash=command.meaning_hash,
         catalog_index=command.catalog_index,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         refused=(),
-        # Attempts are counted by them, and those before this epoch too.
-        losses=losses(step.txn, run),
-        planned=planned_losses(step.txn, run),
+        # Attempts are counted from the losses, so keep those from before this epoch.
+        losses=losses(context.txn, run),
+        planned=planned_losses(context.txn, run),
         newest=False,
     )
-    runs.put(step.txn, new, run)
-    step.events.append(Regenerated(new))
+    runs.put(context.txn, new, run)
+    context.events.append(Regenerated(new))
     return ["ok", command.version]
 
 
-def chosen(reader: Reader, command: commands.StartRun) -> NodeId:
-    """Return the owner of a new run: the node that the command names, if it is up and has the code.
+def choose_owner(reader: Reader, command: commands.StartRun) -> NodeId:
+    """Return the owner for a new run: the node that the command names, if it is up and has the code.
 
-    Else any member that has it; 0 if none is up.
+    Otherwise choose among the members that are up, preferring those with the code. Return 0 if none is up.
     """
     up = runs.members_up(reader)
-    lacking = _lacking(reader)
-    able = [node for node in up if [node, command.name, command.version] not in lacking]
-    return command.owner if command.owner in able else home_of(command.run_id, able or up)
+    missing = _missing_code(reader)
+    eligible = [node for node in up if [node, command.name, command.version] not in missing]
+    return command.owner if command.owner in eligible else home_of(command.run_id, eligible or up)
 
 
-def _lacking(reader: Reader) -> list[list[Any]]:
-    """Return which nodes said that they lack the code of which version."""
-    data = reader.get(keyspace.LACKING)
+def _missing_code(reader: Reader) -> list[list[Any]]:
+    """Return ``[node, workflow, version]`` for each version whose code a node has reported as missing."""
+    data = reader.get(keyspace.MISSING_CODE)
     return [] if data is None else unpack_record(data)
 
 
-def _store_lacking(txn: Transaction, lacking: list[list[Any]]) -> None:
-    if lacking:
-        txn.put(keyspace.LACKING, pack_record(lacking))
+def _store_missing_code(txn: Transaction, missing: list[list[Any]]) -> None:
+    if missing:
+        txn.put(keyspace.MISSING_CODE, pack_record(missing))
     else:
-        txn.delete(keyspace.LACKING)
+        txn.delete(keyspace.MISSING_CODE)
 
 
-def housed(step: CommandContext, run: Run) -> Run:
-    """Return a run that begins, or begins again, with an owner, a new epoch and its status."""
-    owner = home_of(run.id, runs.members_up(step.txn))
+def with_new_owner(context: CommandContext, run: Run) -> Run:
+    """Return a retried or forked run with an owner, a new epoch and the matching status."""
+    owner = home_of(run.id, runs.members_up(context.txn))
     return run._replace(
         owner=owner,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         refused=(),
         status=status_of(owner, run.paused),
         reason="" if owner else NOBODY_YET,
@@ -203,7 +205,7 @@ def housed(step: CommandContext, run: Run) -> Run:
 
 
 def _assign(
-    step: CommandContext,
+    context: CommandContext,
     run_id: RunId,
     owner: NodeId,
     *,
@@ -212,31 +214,31 @@ def _assign(
     lost: bool = False,
     on_purpose: bool = False,
 ) -> None:
-    """Give a run to ``owner`` under a new epoch; `NOBODY` parks it, for ``reason``.
+    """Assign a run to ``owner`` under a new epoch. `NOBODY` parks it with ``reason``.
 
-    ``lost`` says that the attempts of its owner are lost.
+    ``lost`` means that the previous owner's attempts in flight are lost.
     """
-    run = runs.find(step.txn, run_id)
-    assert run is not None, "an index names a run that is not there"
-    known, planned = losses(step.txn, run), planned_losses(step.txn, run)
+    run = runs.find(context.txn, run_id)
+    assert run is not None, "an index refers to a missing run"
+    loss_times, planned = losses(context.txn, run), planned_losses(context.txn, run)
     if lost:
-        now = Millis(max(step.now, known[-1] + 1)) if known else step.now
-        known = (*known, now)[-LOSSES_KEPT:]
-        if on_purpose or is_stopping(step.txn, run.owner):
+        now = Millis(max(context.now, loss_times[-1] + 1)) if loss_times else context.now
+        loss_times = (*loss_times, now)[-LOSSES_KEPT:]
+        if on_purpose or is_stopping(context.txn, run.owner):
             planned = (*planned, now)
     new = run._replace(
         owner=owner,
-        epoch=Epoch(step.index),
+        epoch=Epoch(context.index),
         refused=refused,
         status=status_of(owner, run.paused, run.fault),
         reason=(run.fault or run.paused or "") if owner else reason or run.fault or NOBODY_YET,
-        losses=known,
-        planned=tuple(at for at in planned if at in known),
+        losses=loss_times,
+        planned=tuple(at for at in planned if at in loss_times),
     )
-    runs.put(step.txn, new, run)
-    step.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))
+    runs.put(context.txn, new, run)
+    context.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))
 
 
-def _store_members(txn: Transaction, known: dict[NodeId, tuple[str, bool]]) -> None:
-    record = [[node, incarnation, up] for node, (incarnation, up) in sorted(known.items())]
+def _store_members(txn: Transaction, members: dict[NodeId, tuple[str, bool]]) -> None:
+    record = [[node, incarnation, up] for node, (incarnation, up) in sorted(members.items())]
     txn.put(runs.MEMBERS, pack_record(record))

@@ -1,15 +1,17 @@
-"""Named queues: how many calls run at once in the whole cluster, and how many begin in a time.
+"""Named queues: cluster-wide concurrency and rate limits for calls.
 
-A queue belongs to one group, by its name. The node that owns a run asks there for a *permit* before it
-begins a call; it keeps the permit while the call runs, and gives it back. The rules kept here: no more
-permits are held than the limits allow; who waits gets one in the order of priority, then of age; a permit
-ends only when its node gives it back, or with the node's *session*.
+A queue's name determines its group. Before a run's owner starts a call, it requests a *permit* from that group.
+It holds the permit while the call runs and then releases it. A queued run also holds a permit, until it ends
+(`raftoral.machines.queued_runs`). Invariants:
 
-A run that waits before it begins has a permit too, until it ends (`raftoral.machines.queued_runs`).
+- No more permits are held than the limits allow.
+- Waiting calls are granted permits by priority, then by age.
+- A permit ends only when its node releases it or the node's *session* ends.
 
-A session is what one process of a node has asked for. It ends when a later process of that node says so,
-or when the leader has heard nothing of it for `LAPSED_S`. By then the node has stopped its calls: it does so
-`LEASE_S` after it sent the last turn that was answered. The group's clock, which may jump, ends nothing.
+A session groups the requests of one process of a node; each of its messages is a *turn*. The session ends when a
+later process of that node says so, or when the leader has seen no new turn for `LAPSED_S`. By then the node has
+stopped its calls, which it does `LEASE_S` after sending the last turn that got a response. The group's clock can
+jump, so it never ends a session.
 
 Source: leases as in Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism".
 """
@@ -39,19 +41,20 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 LEASE_S: Final = 8.0
-"""How long a node may use its permits after it sent a turn that was answered."""
+"""How long a node may use its permits after sending a turn that got a response."""
 
 LAPSED_S: Final = 12.0
-"""How long a leader hears nothing new of a session until it ends it; the difference is for stopping calls."""
+"""How long a leader waits for a new turn before it ends a session. The margin over `LEASE_S` lets calls stop."""
 
 SESSION_LENGTH_MAX: Final = 40
 
 
 class Queue(NamedTuple):
-    """A queue as its group keeps it.
+    """The stored state of a queue.
 
-    ``limits`` are those in force, None if nobody has declared the queue yet: then nothing begins.
-    ``declared`` is what code said last. ``begun`` counts what began since there is this rate.
+    ``limits`` are the limits in force. They are None until the queue is declared, and nothing is granted until
+    then. ``declared`` are the limits that application code last declared. ``begun`` counts grants, and indexes
+    the ring buffer of their times.
     """
 
     name: str
@@ -63,7 +66,7 @@ class Queue(NamedTuple):
 
 
 class Session(NamedTuple):
-    """What one process of ``node`` has asked for, in so many turns; or the place of a run in its queue."""
+    """The session of one process of ``node``, or of the queued run ``run_id``. ``turn`` is its latest turn."""
 
     name: str
     node: NodeId
@@ -72,7 +75,7 @@ class Session(NamedTuple):
 
 
 class _Ticket(NamedTuple):
-    """A call that waits for a permit or holds one; ``order`` is its place among those of its ``lane``."""
+    """A call that waits for a permit or holds one. ``order`` is its sort key within its ``lane``."""
 
     queue: str
     lane: bytes
@@ -80,35 +83,35 @@ class _Ticket(NamedTuple):
 
 
 # ------------------------------------------------------------------ commands
-def put(step: CommandContext, command: commands.PutQueue) -> Result:
-    """Set the limits of a queue. What code declares counts if it differs from what code said before."""
+def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
+    """Set a queue's limits. Limits declared by code apply only if they differ from the previous declaration."""
     name = check_key(command.queue)
-    check_slot(step.txn, name)
+    check_slot(context.txn, name)
     limits = Limits(command.concurrency, command.rate, Millis(command.per), command.per_key)
     limits.check()
 
     def change() -> Result:
-        queue = find(step.txn, name) or Queue(name)
+        queue = find(context.txn, name) or Queue(name)
         if command.declared:
             if queue.declared == limits:
                 return ["ok", "known"]
             queue = queue._replace(declared=limits)
-        queue = _keep_begins(step, queue._replace(limits=limits))
-        _store(step, queue)
-        for lane in [key[-_LANE_BYTES:] for key, _ in step.txn.scan(_of(b"l", name))]:
-            _look_at(step, queue, lane, 0)
-        _grant(step, [name])
+        queue = _rebuild_grant_times(context, queue._replace(limits=limits))
+        _store(context, queue)
+        for lane in [key[-_LANE_BYTES:] for key, _ in context.txn.scan(_prefix(b"l", name))]:
+            _update_lane(context, queue, lane, 0)
+        _grant(context, [name])
         return ["ok", "set"]
 
-    return once(step, _of(b"g", name), command.request, change)
+    return once(context, _prefix(b"g", name), command.request, change)
 
 
-def ask(step: CommandContext, command: commands.AskPermits) -> Result:
-    """Take a turn of a session: what it gives back, and what it asks for.
+def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:
+    """Apply one turn of a session: release some permits and request others.
 
-    The answer has the numbers of the calls that hold a permit: of those asked for now, or of all if there
-    are none; and, to a first turn, the names of the other sessions of that node. A session that is not
-    known any more gets ``["ok", "ended"]``.
+    The result lists the calls that hold a permit: among those requested in this turn, or among all of the
+    session's calls if it requests none. For a first turn, it also lists the node's other sessions. A session that
+    no longer exists gets ``["ok", "ended"]``.
     """
     name = command.session
     if not (name.isascii() and name.isalnum() and len(name) <= SESSION_LENGTH_MAX):
@@ -121,195 +124,208 @@ def ask(step: CommandContext, command: commands.AskPermits) -> Result:
     )
     if {len(command.asks)} != set(map(len, columns)):
         raise UsageError("each call that asks has a queue, a key, a priority and an age")
-    known = session(step.txn, name)
-    if known is None and command.turn != 1:
+    existing = session(context.txn, name)
+    if existing is None and command.turn != 1:
         return ["ok", "ended"]
-    if known is None or known.turn < command.turn:
+    if existing is None or existing.turn < command.turn:
         record = pack_record([command.node, command.turn, command.run_id])
-        step.txn.put(_session_key(name), record)
-        changed = [_leave(step, name, number) for number in command.back]
-        for number, *place in zip(command.asks, *columns, strict=True):
-            changed.append(_enter(step, name, number, *place))
+        context.txn.put(_session_key(name), record)
+        changed = [_remove_call(context, name, number) for number in command.back]
+        for number, *entry in zip(command.asks, *columns, strict=True):
+            changed.append(_enqueue(context, name, number, *entry))
         for each in command.ended:
-            changed += _end(step, each)
-        _grant(step, changed)
-    step.events.append(QueuesUsed())
-    held = [each for each in command.asks if step.txn.get(_HELD + _call(name, each)) is not None]
+            changed += _end_session(context, each)
+        _grant(context, changed)
+    context.events.append(QueuesUsed())
+    held = [
+        each for each in command.asks if context.txn.get(_HELD + _call_key(name, each)) is not None
+    ]
     if not command.asks:
-        held = _numbers(step.txn, _HELD, name)
+        held = _call_numbers(context.txn, _HELD, name)
     others = [
         each.name
-        for each in (sessions(step.txn) if command.turn == 1 and command.node else ())
+        for each in (sessions(context.txn) if command.turn == 1 and command.node else ())
         if each.node == command.node and each.name != name
     ]
     return ["ok", held, others]
 
 
-def tend(step: CommandContext, command: commands.TendQueues) -> Result:
-    """End the sessions that have taken no turn since, and grant what time allows by now."""
+def expire_and_grant(context: CommandContext, command: commands.TendQueues) -> Result:
+    """End the given sessions unless they have had a newer turn, and grant what the rate limits now allow."""
     if len(command.sessions) != len(command.turns):
         raise UsageError("each session has a turn")
-    changed = [queue.name for queue in queues(step.txn) if queue.waiting]
+    changed = [queue.name for queue in queues(context.txn) if queue.waiting]
     for name, turn in zip(command.sessions, command.turns, strict=True):
-        known = session(step.txn, name)
-        if known is not None and known.turn == turn:
-            changed += _end(step, name)
-    _grant(step, changed)
+        existing = session(context.txn, name)
+        if existing is not None and existing.turn == turn:
+            changed += _end_session(context, name)
+    _grant(context, changed)
     return ["ok"]
 
 
 # ------------------------------------------------------------------ sessions and their calls
-def _enter(
-    step: CommandContext, session: str, number: int, queue: str, key: str, priority: int, since: int
+def _enqueue(
+    context: CommandContext,
+    session: str,
+    number: int,
+    queue: str,
+    key: str,
+    priority: int,
+    since: int,
 ) -> str:
-    """Put a call where it waits for a permit; return its queue."""
+    """Enqueue a call; return the name of its queue."""
     check_key(queue)
-    check_slot(step.txn, queue)
-    call = _call(session, number)
-    if priority > 255 or any(step.txn.get(each + call) for each in (_WAITING, _HELD)):
+    check_slot(context.txn, queue)
+    call = _call_key(session, number)
+    if priority > 255 or any(context.txn.get(each + call) for each in (_WAITING, _HELD)):
         raise UsageError("a priority is a small number, and each call of a session has its own")
     lane = blake2b(key.encode(), digest_size=_LANE_BYTES).digest() if key else _NO_KEY
     order = bytes([priority]) + keyspace.u64(since) + call
-    step.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
-    step.txn.put(_of(b"w", queue) + lane + order, b"")
-    known = find(step.txn, queue) or Queue(queue)
-    known = known._replace(waiting=known.waiting + 1)
-    _store(step, known)
-    _look_at(step, known, lane, 0)
+    context.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
+    context.txn.put(_prefix(b"w", queue) + lane + order, b"")
+    existing = find(context.txn, queue) or Queue(queue)
+    existing = existing._replace(waiting=existing.waiting + 1)
+    _store(context, existing)
+    _update_lane(context, existing, lane, 0)
     return queue
 
 
-def _leave(step: CommandContext, session: str, number: int) -> str:
-    """Drop a call, whether it waits or holds a permit; return its queue, empty if it is not there."""
-    call = _call(session, number)
-    held = step.txn.get(_HELD + call)
-    data = held or step.txn.get(_WAITING + call)
+def _remove_call(context: CommandContext, session: str, number: int) -> str:
+    """Remove a call, whether it waits or holds a permit; return its queue's name, or "" for an unknown call."""
+    call = _call_key(session, number)
+    held = context.txn.get(_HELD + call)
+    data = held or context.txn.get(_WAITING + call)
     if data is None:
         return ""
     ticket = _Ticket(*unpack_record(data))
-    queue = find(step.txn, ticket.queue)
-    assert queue is not None, "a call waits in a queue that is not there"
+    queue = find(context.txn, ticket.queue)
+    assert queue is not None, "a call refers to a missing queue"
     if held:
-        step.txn.delete(_HELD + call)
+        context.txn.delete(_HELD + call)
         queue = queue._replace(held=queue.held - 1)
     else:
-        step.txn.delete(_WAITING + call)
-        step.txn.delete(_of(b"w", queue.name) + ticket.lane + ticket.order)
+        context.txn.delete(_WAITING + call)
+        context.txn.delete(_prefix(b"w", queue.name) + ticket.lane + ticket.order)
         queue = queue._replace(waiting=queue.waiting - 1)
-    _store(step, queue)
-    _look_at(step, queue, ticket.lane, -1 if held else 0)
+    _store(context, queue)
+    _update_lane(context, queue, ticket.lane, -1 if held else 0)
     return queue.name
 
 
-def _end(step: CommandContext, name: str) -> list[str]:
-    """End a session with all its calls; return their queues."""
-    step.txn.delete(_session_key(name))
-    numbers = [*_numbers(step.txn, _HELD, name), *_numbers(step.txn, _WAITING, name)]
-    return [_leave(step, name, number) for number in numbers]
+def _end_session(context: CommandContext, name: str) -> list[str]:
+    """End a session and remove its calls; return the names of their queues."""
+    context.txn.delete(_session_key(name))
+    numbers = [
+        *_call_numbers(context.txn, _HELD, name),
+        *_call_numbers(context.txn, _WAITING, name),
+    ]
+    return [_remove_call(context, name, number) for number in numbers]
 
 
-def end_runs(step: CommandContext) -> None:
-    """Drop what all runs have in the queues of this group; they ask again."""
-    for key, _ in list(step.txn.scan(_RUNS)):
-        _end(step, key[len(_RUNS) :].decode())
+def end_run_sessions(context: CommandContext) -> None:
+    """End the sessions of all queued runs. The runs then request their permits again."""
+    for key, _ in list(context.txn.scan(_RUNS)):
+        _end_session(context, key[len(_RUNS) :].decode())
 
 
 # ------------------------------------------------------------------ granting
-def _grant(step: CommandContext, names: Iterable[str]) -> None:
-    """Give permits to those who wait in these queues, as far as the limits allow."""
+def _grant(context: CommandContext, names: Iterable[str]) -> None:
+    """Grant permits to the calls that wait in these queues, as far as the limits allow."""
     for name in dict.fromkeys(filter(None, names)):
-        while (queue := find(step.txn, name)) and (head := _next(step.txn, queue, step.now)):
+        while (queue := find(context.txn, name)) and (
+            head := _next_call(context.txn, queue, context.now)
+        ):
             order, lane = head
             limits = queue.limits
             assert limits is not None, "a queue without limits grants nothing"
             if limits.rate < NO_LIMIT:
-                step.txn.put(_begin_key(queue, limits.rate), keyspace.u64(step.now))
-            step.txn.delete(_of(b"w", name) + lane + order)
+                context.txn.put(_grant_time_key(queue, limits.rate), keyspace.u64(context.now))
+            context.txn.delete(_prefix(b"w", name) + lane + order)
             queue = queue._replace(
                 held=queue.held + 1, waiting=queue.waiting - 1, begun=queue.begun + 1
             )
-            _store(step, queue)
-            _look_at(step, queue, lane, 1)
+            _store(context, queue)
+            _update_lane(context, queue, lane, 1)
             call = order[9:]
-            step.txn.delete(_WAITING + call)
-            step.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
-            _tell(step, call[:-9].decode(), keyspace.number_of(call[-8:]))
+            context.txn.delete(_WAITING + call)
+            context.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
+            _notify_holder(context, call[:-9].decode(), keyspace.number_of(call[-8:]))
 
 
-def _tell(step: CommandContext, name: str, number: int) -> None:
-    """Bring the news of a permit to who waits for it: a node, or a run in another group."""
-    holder = session(step.txn, name)
+def _notify_holder(context: CommandContext, name: str, number: int) -> None:
+    """Notify the holder of a new permit: a node by an event, or a run through the outbox."""
+    holder = session(context.txn, name)
     if holder is not None and holder.run_id:
         resume = Resume(RunId(holder.run_id), request=name)
-        outbox.post(step, outbox.Say(holder.run_id, resume.encode()))
+        outbox.post(context, outbox.Say(holder.run_id, resume.encode()))
     else:
-        step.events.append(Permitted(name, number))
+        context.events.append(Permitted(name, number))
 
 
-def _next(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
-    """Return the call that may begin now, as order and lane; None if there is none."""
+def _next_call(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
+    """Return ``(order, lane)`` of the next call that may start now; None if there is none."""
     limits = queue.limits
     if limits is None or not queue.waiting or queue.held >= limits.concurrency:
         return None
     if limits.rate < NO_LIMIT:
-        # As many calls ago: the time must be over since then.
-        begun = reader.get(_begin_key(queue, limits.rate))
-        if begun is not None and keyspace.number_of(begun) + limits.per > now:
+        # The call that started `rate` calls ago must be at least one period old.
+        granted_at = reader.get(_grant_time_key(queue, limits.rate))
+        if granted_at is not None and keyspace.number_of(granted_at) + limits.per > now:
             return None
-    prefix = _of(b"r", queue.name)
+    prefix = _prefix(b"r", queue.name)
     for key, lane in reader.scan(prefix):
         return key[len(prefix) :], lane
     return None
 
 
-def _look_at(step: CommandContext, queue: Queue, lane: bytes, more: int) -> None:
-    """Have the first call of a lane stand where permits are granted, unless the lane is full.
+def _update_lane(context: CommandContext, queue: Queue, lane: bytes, delta: int) -> None:
+    """Update a lane's entry in the ready index: its first waiting call, unless the lane is at its limit.
 
-    A lane is all calls of one key. ``more`` is by how many its permits have changed.
+    A lane holds all calls with the same key. ``delta`` is the change in the number of permits that it holds.
     """
-    key = _of(b"l", queue.name) + lane
-    data = step.txn.get(key)
+    key = _prefix(b"l", queue.name) + lane
+    data = context.txn.get(key)
     held, head = (0, b"") if data is None else unpack_record(data)
-    held += more
+    held += delta
     per_key = NO_LIMIT if queue.limits is None or lane == _NO_KEY else queue.limits.per_key
     first = b""
     if held < per_key:
-        prefix = _of(b"w", queue.name) + lane
-        first = next((each[len(prefix) :] for each, _ in step.txn.scan(prefix)), b"")
+        prefix = _prefix(b"w", queue.name) + lane
+        first = next((each[len(prefix) :] for each, _ in context.txn.scan(prefix)), b"")
     if first != head:
         if head:
-            step.txn.delete(_of(b"r", queue.name) + head)
+            context.txn.delete(_prefix(b"r", queue.name) + head)
         if first:
-            step.txn.put(_of(b"r", queue.name) + first, lane)
+            context.txn.put(_prefix(b"r", queue.name) + first, lane)
     if held or first:
-        step.txn.put(key, pack_record([held, first]))
+        context.txn.put(key, pack_record([held, first]))
     else:
-        step.txn.delete(key)
+        context.txn.delete(key)
 
 
-def _keep_begins(step: CommandContext, queue: Queue) -> Queue:
-    """Return the queue with the newest begins where its rate, which may be another now, looks for them."""
-    prefix = _of(b"b", queue.name)
-    begins = sorted(data for _, data in step.txn.scan(prefix))
-    keyspace.clear(step.txn, prefix)
+def _rebuild_grant_times(context: CommandContext, queue: Queue) -> Queue:
+    """Rebuild the ring buffer of recent grant times for the queue's new rate; return the updated queue."""
+    prefix = _prefix(b"b", queue.name)
+    grant_times = sorted(data for _, data in context.txn.scan(prefix))
+    keyspace.clear(context.txn, prefix)
     rate = 0 if queue.limits is None or queue.limits.rate == NO_LIMIT else queue.limits.rate
-    kept = begins[-rate:] if rate else []
-    for number, begun in enumerate(kept):
-        step.txn.put(prefix + keyspace.u64(number), begun)
+    kept = grant_times[-rate:] if rate else []
+    for number, granted_at in enumerate(kept):
+        context.txn.put(prefix + keyspace.u64(number), granted_at)
     return queue._replace(begun=len(kept))
 
 
 # ------------------------------------------------------------------ reading
 def find(reader: Reader, name: str) -> Queue | None:
-    """Return a queue; None if nobody has ever named it."""
+    """Return a queue; None if it is neither declared nor in use."""
     data = reader.get(_QUEUES + name.encode())
-    return None if data is None else _queue(name, data)
+    return None if data is None else _decode_queue(name, data)
 
 
 def queues(reader: Reader) -> Iterator[Queue]:
-    """Yield the queues of the group by name."""
+    """Yield the group's queues, ordered by name."""
     for key, data in reader.scan(_QUEUES):
-        yield _queue(key[len(_QUEUES) :].decode(), data)
+        yield _decode_queue(key[len(_QUEUES) :].decode(), data)
 
 
 def session(reader: Reader, name: str) -> Session | None:
@@ -319,29 +335,29 @@ def session(reader: Reader, name: str) -> Session | None:
 
 
 def sessions(reader: Reader) -> Iterator[Session]:
-    """Yield the sessions of nodes that have not ended."""
+    """Yield the open sessions of nodes."""
     for key, data in reader.scan(_SESSIONS):
         yield Session(key[len(_SESSIONS) :].decode(), *unpack_record(data))
 
 
 def may_grant(reader: Reader, now: Millis) -> bool:
-    """Return whether a call may begin because time has passed."""
-    return any(_next(reader, queue, now) for queue in queues(reader))
+    """Return whether any queue can grant a permit at ``now``."""
+    return any(_next_call(reader, queue, now) for queue in queues(reader))
 
 
 # ------------------------------------------------------------------ storing
 _QUEUES: Final = b"q/q/"
 _SESSIONS: Final = b"q/s/"
 _RUNS: Final = b"q/u/"
-"""The sessions of runs: there may be very many, and no leader looks after them."""
+"""The sessions of runs have their own prefix: there can be very many, and leaders need not expire them."""
 _WAITING: Final = b"q/t/"
 _HELD: Final = b"q/h/"
 _LANE_BYTES: Final = 8
 _NO_KEY: Final = bytes(_LANE_BYTES)
-"""The lane of the calls without a key, which no limit of a key holds up."""
+"""The lane of calls without a key. The per-key limit does not apply to it."""
 
 
-def _of(what: bytes, queue: str) -> bytes:
+def _prefix(what: bytes, queue: str) -> bytes:
     return b"q/" + what + b"/" + queue.encode() + b"/"
 
 
@@ -349,27 +365,29 @@ def _session_key(name: str) -> bytes:
     return (_RUNS if name.startswith("R") else _SESSIONS) + name.encode()
 
 
-def _begin_key(queue: Queue, rate: int) -> bytes:
-    """Return where the begin of the next call goes: in place of the one that is ``rate`` calls older."""
-    return _of(b"b", queue.name) + keyspace.u64(queue.begun % rate)
+def _grant_time_key(queue: Queue, rate: int) -> bytes:
+    """Return the ring-buffer key for the next grant's time. It holds the time of the grant ``rate`` calls earlier."""
+    return _prefix(b"b", queue.name) + keyspace.u64(queue.begun % rate)
 
 
-def _call(session: str, number: int) -> bytes:
+def _call_key(session: str, number: int) -> bytes:
     return session.encode() + b"/" + keyspace.u64(number)
 
 
-def _numbers(reader: Reader, prefix: bytes, session: str) -> list[int]:
-    return [keyspace.number_of(key[-8:]) for key, _ in reader.scan(prefix + _call(session, 0)[:-8])]
+def _call_numbers(reader: Reader, prefix: bytes, session: str) -> list[int]:
+    return [
+        keyspace.number_of(key[-8:]) for key, _ in reader.scan(prefix + _call_key(session, 0)[:-8])
+    ]
 
 
-def _queue(name: str, data: bytes) -> Queue:
+def _decode_queue(name: str, data: bytes) -> Queue:
     limits, declared, *counts = unpack_record(data)
     return Queue(name, limits and Limits(*limits), declared and Limits(*declared), *counts)
 
 
-def _store(step: CommandContext, queue: Queue) -> None:
+def _store(context: CommandContext, queue: Queue) -> None:
     key = _QUEUES + queue.name.encode()
     if queue.limits is None and not queue.held and not queue.waiting:
-        step.txn.delete(key)  # Only a mistyped name.
+        context.txn.delete(key)  # Never declared and now unused: probably a mistyped name.
     else:
-        step.txn.put(key, pack_record(queue[1:]))
+        context.txn.put(key, pack_record(queue[1:]))

@@ -1,8 +1,8 @@
-"""The mark of runs whose newest steps may be lost, after a restore or a recovery.
+"""Mark runs whose most recent steps may have been lost in a restore or a recovery.
 
-Ordinary steps are simply repeated. A marked run parks before it starts an ``at_most_once`` step, which the lost
-cluster may have done, until a user resumes it. Children inherit the mark, and so do the runs that schedules start for
-times in the lost period. Key: ``R`` is that period.
+Ordinary steps are simply repeated. But the lost cluster may already have executed an ``at_most_once`` step, so a
+marked run parks before such a step until a user resumes it. Children inherit the mark, and so do the runs that
+schedules start for times in the lost period. The key ``R`` stores that period.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def mark_runs(txn: Transaction) -> Iterator[None]:
     while keys := [key for key, _ in islice(txn.scan(keyspace.LIVE, start), BATCH)]:
         for key in keys:
             run = runs.find(txn, RunId(key.removeprefix(keyspace.LIVE).decode()))
-            assert run is not None, "an index names a run that is not there"
+            assert run is not None, "an index refers to a missing run"
             runs.put(txn, run._replace(restored=True), run)
         start = keys[-1] + b"\0"
         yield
@@ -44,8 +44,8 @@ def mark_starts(txn: Transaction, until: Millis) -> Iterator[None]:
 
     Yields like `mark_runs`.
     """
-    earlier = txn.get(_PERIOD)
-    since = runs.clock(txn) if earlier is None else unpack_record(earlier)[0]
+    stored = txn.get(_PERIOD)
+    since = runs.clock(txn) if stored is None else unpack_record(stored)[0]
     txn.put(_PERIOD, pack_record([since, until]))
     yield
     start = 0
@@ -72,7 +72,7 @@ def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:
 
 
 def reason(activity: str, path: str) -> str:
-    """Return why a marked run is parked before a step."""
+    """Return the park reason of a marked run that has reached an ``at_most_once`` step."""
     return f"{REASON}{activity} ({path})"
 
 
@@ -82,5 +82,5 @@ def is_parked(run: Run) -> bool:
 
 
 def is_confirmed_by_resume(run: Run) -> bool:
-    """Return whether a resume clears the mark: not if it is meant for a pause, a queue or a bug."""
+    """Return whether a resume clears the mark. It does not if it lifts a pause, a wait in a queue or a bug."""
     return run.restored and (is_parked(run) or run.status == runs.RUNNING)

@@ -1,7 +1,8 @@
-"""The live runs of a schedule that did not start on time: triggered, backfilled, retried, or from before a change.
+"""Track a schedule's additional live runs: triggered, backfilled, retried, or started before a change.
 
-Owns their records in the schedule's group, so that its overlap rule counts them. The group asks each run to report
-its end; a run that has ended or does not exist reports at once, so no record outlives its run.
+Their records are stored in the schedule's group, so that its overlap rule counts them. The group requests that
+each run report its end. A run that has ended or does not exist is reported immediately, so no record outlives its
+run.
 """
 
 from __future__ import annotations
@@ -24,70 +25,72 @@ if TYPE_CHECKING:
 
 
 # ------------------------------------------------------------------ in the schedule's group
-def add(step: CommandContext, schedule: str, run_id: RunId, begun: int = 0) -> None:
-    """Count a run as live until it reports its end; ``begun`` is the message that starts it, if any."""
-    step.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([begun, False]))
-    ask(step, schedule, run_id)
+def add(context: CommandContext, schedule: str, run_id: RunId, start_message: int = 0) -> None:
+    """Count a run as live until it reports its end. ``start_message`` is the outbox message that starts it, if any."""
+    context.txn.put(keyspace.scheduled_key(schedule, run_id), pack_record([start_message, False]))
+    request_report(context, schedule, run_id)
 
 
-def ask(step: CommandContext, schedule: str, run_id: RunId) -> None:
-    """Ask a run to report its end to a schedule."""
-    outbox.post(step, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
+def request_report(context: CommandContext, schedule: str, run_id: RunId) -> None:
+    """Post a request that a run report its end to a schedule."""
+    outbox.post(context, Say(run_id, commands.ReportEnd(run_id, schedule).encode()))
 
 
-def remove(step: CommandContext, schedule: str, run_id: str) -> bool:
+def remove(context: CommandContext, schedule: str, run_id: str) -> bool:
     """Stop counting a run; return whether it was counted."""
     key = keyspace.scheduled_key(schedule, run_id)
-    if step.txn.get(key) is None:
+    if context.txn.get(key) is None:
         return False
-    step.txn.delete(key)
+    context.txn.delete(key)
     return True
 
 
 def first(reader: Reader, schedule: str) -> str:
-    """Return the oldest of the runs; empty if there is none."""
+    """Return the id of the oldest tracked run; empty if there is none."""
     prefix = keyspace.scheduled_key(schedule, "")
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")
 
 
-def close_all(step: CommandContext, schedule: str, how: str) -> None:
-    """Cancel or terminate the runs, each once."""
+def close_all(context: CommandContext, schedule: str, policy: str) -> None:
+    """Cancel or terminate the tracked runs, each only once."""
     prefix = keyspace.scheduled_key(schedule, "")
-    for key, data in [*step.txn.scan(prefix)]:
-        begun, is_closed = unpack_record(data)
+    for key, data in [*context.txn.scan(prefix)]:
+        start_message, is_closed = unpack_record(data)
         if not is_closed:
-            outbox.close(step, begun, RunId(key[len(prefix) :].decode()), how)
-            step.txn.put(key, pack_record([begun, True]))
+            outbox.close(context, start_message, RunId(key[len(prefix) :].decode()), policy)
+            context.txn.put(key, pack_record([start_message, True]))
 
 
-def ask_again(step: CommandContext, schedule: str) -> None:
-    """Ask all the runs once more, since a restored group may have lost the request."""
+def request_again(context: CommandContext, schedule: str) -> None:
+    """Repeat the request to every tracked run, since a restored group may have lost it."""
     prefix = keyspace.scheduled_key(schedule, "")
-    for key, _ in [*step.txn.scan(prefix)]:
-        ask(step, schedule, RunId(key[len(prefix) :].decode()))
+    for key, _ in [*context.txn.scan(prefix)]:
+        request_report(context, schedule, RunId(key[len(prefix) :].decode()))
 
 
 # ------------------------------------------------------------------ in the run's group
 def live_ids(reader: Reader, prefix: str) -> Iterator[str]:
-    """Yield the ids of the live runs that start with a prefix."""
+    """Yield the ids of live runs that start with ``prefix``."""
     for key, _ in reader.scan(keyspace.LIVE + prefix.encode()):
         yield key[len(keyspace.LIVE) :].decode()
 
 
-def report_end(step: CommandContext, command: commands.ReportEnd) -> Result:
-    """Have a run report its end to its schedule, at once if it is not live."""
-    run = runs.find(step.txn, runs.check_run_id(command.run_id))
+def report_end(context: CommandContext, command: commands.ReportEnd) -> Result:
+    """Arrange for a run to report its end to its schedule; report immediately if the run is not live."""
+    run = runs.find(context.txn, runs.check_run_id(command.run_id))
     schedule = runs.check_run_id(command.schedule)
     if run is None or not run.live:
-        outbox.post(step, Say(schedule, commands.ScheduledEnded(schedule, command.run_id).encode()))
+        outbox.post(
+            context, Say(schedule, commands.ScheduledEnded(schedule, command.run_id).encode())
+        )
     elif (parent := parent_of(run.parent)) is None or not parent.awaited:
-        awaiting = Parent(schedule, 0, "", awaited=True, asked=step.index)
-        runs.put(step.txn, run._replace(parent=awaiting.encode()), run)
+        awaiting = Parent(schedule, 0, "", awaited=True, asked=context.index)
+        runs.put(context.txn, run._replace(parent=awaiting.encode()), run)
     return ["ok", "asked"]
 
 
-def announce(step: CommandContext, run: Run) -> None:
+def notify_live(context: CommandContext, run: Run) -> None:
     """Notify the schedule of a run, if it has one, that the run is live again."""
     parent = parent_of(run.parent)
     if parent is not None and not parent.path:
-        outbox.post(step, Say(parent.id, commands.ScheduledLive(parent.id, run.id).encode()))
+        outbox.post(context, Say(parent.id, commands.ScheduledLive(parent.id, run.id).encode()))

@@ -1,9 +1,11 @@
-"""Runs that begin by the calendar: schedules, when each fires next, what if its last run goes on.
+"""Schedules: start runs at calendar times, and apply the overlap rule if the previous run is still live.
 
-The group never reads a calendar, since the rules of time zones differ between nodes and change: its
-leader works out the next time and records it. The rules kept here: a schedule fires once for each
-recorded time, when that is due; a run that must not meet the one before begins when that has ended;
-times that were missed do not overlap each other, so each of them gets its run.
+The group never evaluates a calendar, because time zone rules change and can differ between nodes. Its leader
+computes the next time and records it. Invariants:
+
+- A schedule fires once for each recorded time, when that time is due.
+- A run that must not overlap the previous one starts only after that one has ended.
+- Missed times do not count as overlapping each other, so each of them gets its run.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
 from raftoral.machines import commands, keyspace, outbox, restored_runs, runs, scheduled_runs
 from raftoral.machines.children import Parent, parent_of
-from raftoral.machines.context import Refused, canonical, check_slot
+from raftoral.machines.context import Refused, check_slot, unpack_canonical
 from raftoral.machines.deduplication import once
 from raftoral.machines.events import ScheduleChanged
 from raftoral.machines.lifecycle import check_reason
@@ -37,10 +39,10 @@ ID_LENGTH_MAX: Final = 170
 TEXT_LENGTH_MAX: Final = 200
 BACKFILL_MAX: Final = 1_000
 MISSED_MAX: Final = 1_000
-"""How many times are made up for after a standstill, the newest; and how many others are counted."""
+"""How many of the newest missed times are caught up on after an outage, and how many others one `Fired` counts."""
 
 LATE_MS: Final = 10_000
-"""A time that fires later than this was missed: the group had no leader when it came."""
+"""A time that fires more than this late counts as missed: the group had no leader when it was due."""
 
 SKIP, BUFFER_ONE, ALLOW = "skip", "buffer_one", "allow"
 CANCEL_OTHER, TERMINATE_OTHER = "cancel_other", "terminate_other"
@@ -49,24 +51,24 @@ OVERLAPS: Final = (SKIP, BUFFER_ONE, ALLOW, CANCEL_OTHER, TERMINATE_OTHER)
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """What a schedule starts, and when.
+    """The definition of a schedule: what it starts, and when.
 
-    ``version`` 0 is the newest at that time; ``input`` is packed, a list by position or a map by
-    name. ``when`` and ``zone`` are for the leader: only it reads them. No time before ``start_at``
-    or after ``end_at`` (0: no end) fires, none that is more than ``catch_up`` milliseconds past
-    (0: however late), none before the newest 1,000 that were missed.
+    ``version`` 0 means the newest at firing time. ``input`` is a packed list (positional) or map (by name). Only
+    the leader interprets ``when`` and ``zone``. A time does not fire if it is before ``start_at``, after
+    ``end_at`` (0: no end), more than ``catch_up`` milliseconds ago (0: no limit), or older than the newest 1,000
+    missed times.
 
-    ``overlap`` says what happens if the last run still goes on when a time comes, and which runs there
-    are for times that were missed, because the group had no leader:
+    ``overlap`` decides what happens if the previous run is still live when a time is due, and how times are
+    handled that were missed because the group had no leader:
 
-    - `SKIP`: the new run is left out. Missed times run one after the other, the oldest first.
-    - `BUFFER_ONE`: the new run begins behind the last one; one waits, later ones are left out. Missed
-      times run one after the other, the oldest first.
-    - `ALLOW`: the new run begins beside the last one. Missed times run all at once.
-    - `CANCEL_OTHER`, `TERMINATE_OTHER`: the last run is stopped, and the newest time begins then. Of
-      missed times only the newest runs.
+    - `SKIP`: the new run is skipped. Missed times run one after another, oldest first.
+    - `BUFFER_ONE`: the new run starts after the previous one. One run can wait; later ones are skipped. Missed
+      times run one after another, oldest first.
+    - `ALLOW`: the runs overlap. Missed times all run concurrently.
+    - `CANCEL_OTHER`, `TERMINATE_OTHER`: the previous run is stopped, and then the run for the newest time starts.
+      Of the missed times, only the newest runs.
 
-    A time that comes while missed ones still run waits behind them, also with `SKIP`; one can wait.
+    A time that becomes due while missed times are still running waits for them, even with `SKIP`. Only one can wait.
     """
 
     name: str
@@ -80,18 +82,19 @@ class Spec:
     catch_up: int = 0
 
     def encode(self) -> bytes:
-        """Return the bytes that a command carries."""
+        """Return the encoding that `PutSchedule.spec` carries."""
         return pack_record(astuple(self))
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A schedule as its group keeps it.
+    """The stored state of a schedule.
 
-    ``revision`` is the index of what changed it last. ``current`` is the run that the next one has
-    to wait for, begun by message ``begun``; ``waiting`` is the time of the run that does. ``fired``
-    counts the runs that it began, ``left_out`` the times that have none. ``missed`` are the missed times that run one after the other, the
-    oldest first; the run of the first one may be the current one.
+    - ``revision``: the index of the entry that last changed it.
+    - ``current``: the run that the next one has to wait for. Outbox message ``begun`` started it.
+    - ``waiting``: the time of the run that is waiting.
+    - ``fired``, ``left_out``: the number of runs started, and of times skipped.
+    - ``missed``: the missed times that run one after another, oldest first. The first may belong to ``current``.
     """
 
     id: str
@@ -109,19 +112,19 @@ class Schedule:
 
     @property
     def plan(self) -> Spec:
-        """Return what it starts, and when."""
+        """Return the decoded ``spec``."""
         return Spec(*unpack_record(self.spec))
 
     @property
     def due(self) -> Millis | None:
-        """Return when it fires next, None for never."""
+        """Return when the schedule fires next; None if it is paused or finished."""
         return self.next_at if self.next_at and self.paused is None else None
 
     @property
     def behind(self) -> list[Millis]:
-        """Return the missed times whose runs have not begun yet, the oldest first."""
-        begun = bool(self.missed) and run_id_of(self.id, self.missed[0]) == self.current
-        return self.missed[begun:]
+        """Return the missed times whose runs have not started yet, oldest first."""
+        first_has_started = bool(self.missed) and run_id_of(self.id, self.missed[0]) == self.current
+        return self.missed[first_has_started:]
 
 
 _SPEC_TYPES: Final = [str, int, bytes, str, str, str, int, int, int]
@@ -134,257 +137,274 @@ def run_id_of(schedule: str, at: Millis) -> RunId:
     return RunId(f"{schedule}@{text}{part}Z")
 
 
-# ------------------------------------------------------------------ what operators do
-def put(step: CommandContext, command: commands.PutSchedule) -> Result:
-    """Store a schedule, or another one in its place."""
+# ------------------------------------------------------------------ commands from operators
+def put(context: CommandContext, command: commands.PutSchedule) -> Result:
+    """Create a schedule, or replace an existing one."""
     _check_id(command.schedule)
-    check_slot(step.txn, command.schedule)
+    check_slot(context.txn, command.schedule)
     spec = _check_spec(command.spec)
-    known = find(step.txn, command.schedule)
-    if known is not None and (known.spec == command.spec or _sealed_alike(known.plan, spec)):
-        return ["ok", "known", known.revision]
-    if command.instead_of != (0 if known is None else known.revision):
+    existing = find(context.txn, command.schedule)
+    if existing is not None and (
+        existing.spec == command.spec or _differs_only_in_encryption(existing.plan, spec)
+    ):
+        return ["ok", "known", existing.revision]
+    if command.instead_of != (0 if existing is None else existing.revision):
         raise Refused(
             "schedule_conflict",
             f"schedule {command.schedule} "
-            + ("is not there" if known is None else f"exists, at revision {known.revision}")
-            + f", so nothing was put in place of revision {command.instead_of}; look at it first",
+            + ("does not exist" if existing is None else f"exists, at revision {existing.revision}")
+            + f", so revision {command.instead_of} was not replaced; check its current state first",
         )
-    new = known or Schedule(command.schedule, b"", Index(0), NEVER)
-    if known is None and keyspace.add(step.txn, "schedules", 1) > SCHEDULES_MAX:
-        raise LimitExceeded(f"the group has {SCHEDULES_MAX:,} schedules, its bound; drop some")
+    new = existing or Schedule(command.schedule, b"", Index(0), NEVER)
+    if existing is None and keyspace.add(context.txn, "schedules", 1) > SCHEDULES_MAX:
+        raise LimitExceeded(
+            f"the group has {SCHEDULES_MAX:,} schedules, which is the limit; drop some"
+        )
     new = replace(
-        new, spec=command.spec, revision=step.index, next_at=_bounded(spec, command.next_at)
+        new,
+        spec=command.spec,
+        revision=context.index,
+        next_at=_checked_next_time(spec, command.next_at),
     )
     _check_count(command.live)
     for run_id in command.live:
-        _track(step, new, run_id)
-    _store(step, new, known)
+        _track(context, new, run_id)
+    _store(context, new, existing)
     return ["ok", "stored", new.revision]
 
 
-def pause(step: CommandContext, command: commands.PauseSchedule) -> Result:
-    """Stop a schedule from firing; runs that wait for another are left out."""
-    known = _found(step.txn, command.schedule)
+def pause(context: CommandContext, command: commands.PauseSchedule) -> Result:
+    """Stop a schedule from firing, and skip the runs that are waiting to start."""
+    existing = _get_schedule(context.txn, command.schedule)
 
     def change() -> Result:
-        if known.paused is None:
+        if existing.paused is None:
             reason = check_reason(command.reason)
-            new = _left_out(known, len(known.behind) + bool(known.waiting))
-            _store(step, replace(new, paused=reason, waiting=NEVER, missed=[]), known)
+            new = _count_skipped(existing, len(existing.behind) + bool(existing.waiting))
+            _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), existing)
         return ["ok", "paused"]
 
-    return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(existing.id), command.request, change)
 
 
-def resume(step: CommandContext, command: commands.ResumeSchedule) -> Result:
-    """Let a paused schedule fire again."""
-    known = _found(step.txn, command.schedule)
+def resume(context: CommandContext, command: commands.ResumeSchedule) -> Result:
+    """Resume a paused schedule."""
+    existing = _get_schedule(context.txn, command.schedule)
 
     def change() -> Result:
-        if known.paused is not None:
-            next_at = _bounded(known.plan, command.next_at)
-            _store(step, replace(known, paused=None, next_at=next_at), known)
+        if existing.paused is not None:
+            next_at = _checked_next_time(existing.plan, command.next_at)
+            _store(context, replace(existing, paused=None, next_at=next_at), existing)
         return ["ok", "resumed"]
 
-    return once(step, keyspace.schedule_requests_key(known.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(existing.id), command.request, change)
 
 
-def drop(step: CommandContext, command: commands.DropSchedule) -> Result:
-    """Remove a schedule; its runs go on."""
-    known = find(step.txn, command.schedule)
-    if known is None:
+def drop(context: CommandContext, command: commands.DropSchedule) -> Result:
+    """Delete a schedule. Its runs continue."""
+    existing = find(context.txn, command.schedule)
+    if existing is None:
         return ["ok", "absent"]
-    if command.revision not in (0, known.revision):
-        raise _changed(known)
-    step.txn.delete(keyspace.schedule_key(known.id))
-    step.txn.delete(keyspace.schedule_requests_key(known.id))
-    keyspace.clear(step.txn, keyspace.scheduled_key(known.id, ""))
-    if known.due is not None:
-        step.txn.delete(keyspace.due_key(known.due, known.id))
-    keyspace.add(step.txn, "schedules", -1)
-    step.events.append(ScheduleChanged(known.id))
+    if command.revision not in (0, existing.revision):
+        raise _revision_conflict(existing)
+    context.txn.delete(keyspace.schedule_key(existing.id))
+    context.txn.delete(keyspace.schedule_requests_key(existing.id))
+    keyspace.clear(context.txn, keyspace.scheduled_key(existing.id, ""))
+    if existing.due is not None:
+        context.txn.delete(keyspace.due_key(existing.due, existing.id))
+    keyspace.add(context.txn, "schedules", -1)
+    context.events.append(ScheduleChanged(existing.id))
     return ["ok", "dropped"]
 
 
-def backfill(step: CommandContext, command: commands.Backfill) -> Result:
-    """Start the runs of moments that did not fire, without regard to what goes on."""
-    known = _found(step.txn, command.schedule)
-    if command.revision != known.revision:
-        raise _changed(known)
+def backfill(context: CommandContext, command: commands.Backfill) -> Result:
+    """Start a run for each of the given times, ignoring the overlap rule."""
+    existing = _get_schedule(context.txn, command.schedule)
+    if command.revision != existing.revision:
+        raise _revision_conflict(existing)
     _check_count(command.times)
     if not all(0 < at <= DUE_MAX for at in command.times):
-        raise UsageError("a run of a schedule belongs to a time before the year 10000")
-    outbox.check_room(step.txn)
-    new = replace(known, revision=step.index)
+        raise UsageError("a backfill time must be after 1970-01-01 and before the year 10000")
+    outbox.check_capacity(context.txn)
+    new = replace(existing, revision=context.index)
     for at in command.times:
         if command.tracked:
-            run_id, begun = _post_start(step, new, Millis(at), awaited=True, buffered=False)
-            _track(step, new, run_id, begun)
+            run_id, start_message = _post_start(
+                context, new, Millis(at), awaited=True, buffered=False
+            )
+            _track(context, new, run_id, start_message)
             new = replace(new, fired=new.fired + 1)
         else:
-            new = _begin(step, new, Millis(at), awaited=False)
-    _store(step, new, known)
+            new = _start_run(context, new, Millis(at), awaited=False)
+    _store(context, new, existing)
     return ["ok", len(command.times)]
 
 
 def _check_count(started: Sized) -> None:
     if len(started) > BACKFILL_MAX:
         raise LimitExceeded(
-            f"{len(started):,} runs at once; backfill at most {BACKFILL_MAX:,}, in parts"
+            f"cannot backfill {len(started):,} runs in one request; the limit is {BACKFILL_MAX:,}"
         )
 
 
-def _track(step: CommandContext, schedule: Schedule, run_id: str, begun: int = 0) -> None:
-    """Have the overlap rule count a run until it ends."""
+def _track(
+    context: CommandContext, schedule: Schedule, run_id: str, start_message: int = 0
+) -> None:
+    """Make the overlap rule count a run until it ends."""
     if not runs.check_run_id(run_id).startswith(f"{schedule.id}@"):
-        raise UsageError(f"run {run_id} is none of schedule {schedule.id}")
+        raise UsageError(f"run {run_id} does not belong to schedule {schedule.id}")
     if run_id != schedule.current:
-        scheduled_runs.add(step, schedule.id, RunId(run_id), begun)
-    elif not begun:
-        scheduled_runs.ask(step, schedule.id, RunId(run_id))  # Another run may have its id by now.
+        scheduled_runs.add(context, schedule.id, RunId(run_id), start_message)
+    elif not start_message:
+        scheduled_runs.request_report(
+            context, schedule.id, RunId(run_id)
+        )  # Another run may have reused its id.
 
 
-# ------------------------------------------------------------------ what the leader and runs report
-def fired(step: CommandContext, command: commands.Fired) -> Result:
-    """Let a schedule that is due start a run, or leave it out; note when it is due next."""
-    known = _found(step.txn, command.schedule)
-    if (command.revision, command.at) != (known.revision, known.due):
-        raise Refused("stale", f"schedule {known.id} is due at another time")
-    if command.at > step.now:
-        raise Refused("early", f"schedule {known.id} is not due yet")
+# ------------------------------------------------------------------ commands from the leader and from runs
+def fire(context: CommandContext, command: commands.Fired) -> Result:
+    """Fire a due schedule: start, buffer or skip its run, and store its next time."""
+    existing = _get_schedule(context.txn, command.schedule)
+    if (command.revision, command.at) != (existing.revision, existing.due):
+        raise Refused("stale", f"schedule {existing.id} is due at another time")
+    if command.at > context.now:
+        raise Refused("early", f"schedule {existing.id} is not due yet")
     if command.next_at and command.next_at <= command.at:
         raise UsageError("the next time of a schedule comes after this one")
-    spec = known.plan
-    new = replace(known, next_at=_bounded(spec, command.next_at), last_at=command.at)
+    spec = existing.plan
+    new = replace(existing, next_at=_checked_next_time(spec, command.next_at), last_at=command.at)
     if command.missed > MISSED_MAX:
         raise UsageError(f"at most {MISSED_MAX:,} times are passed over at once")
     if command.missed:
-        new = _left_out(new, command.missed)
-    elif _too_late(step, spec, command.at):
-        new = _left_out(new)
+        new = _count_skipped(new, command.missed)
+    elif _is_too_late(context, spec, command.at):
+        new = _count_skipped(new)
     else:
-        outbox.check_room(step.txn)
-        new = _begin_or_wait(step, new, command.at)
-    _store(step, new, known)
+        outbox.check_capacity(context.txn)
+        new = _start_or_wait(context, new, command.at)
+    _store(context, new, existing)
     return ["ok", new.current]
 
 
-def run_live(step: CommandContext, command: commands.ScheduledLive) -> Result:
-    """Count a run again that was retried."""
-    known = find(step.txn, command.schedule)
-    if known is None or known.plan.overlap == ALLOW:
+def run_live(context: CommandContext, command: commands.ScheduledLive) -> Result:
+    """Count a retried run as live again."""
+    existing = find(context.txn, command.schedule)
+    if existing is None or existing.plan.overlap == ALLOW:
         return ["ok", "dropped"]
-    _track(step, known, command.run_id)
+    _track(context, existing, command.run_id)
     return ["ok", "told"]
 
 
-def run_ended(step: CommandContext, command: commands.ScheduledEnded) -> Result:
-    """Note that a run that others wait for has ended; behind the last of them, start the one that waits."""
-    known = find(step.txn, command.schedule)
-    if known is None:
+def run_ended(context: CommandContext, command: commands.ScheduledEnded) -> Result:
+    """Record the end of one of a schedule's runs. If it was the last live one, start the next waiting run."""
+    existing = find(context.txn, command.schedule)
+    if existing is None:
         return ["ok", "dropped"]
-    was_tracked = scheduled_runs.remove(step, known.id, command.run_id)
-    if not known.current or known.current != command.run_id:
+    was_tracked = scheduled_runs.remove(context, existing.id, command.run_id)
+    if not existing.current or existing.current != command.run_id:
         if not was_tracked:
             return ["ok", "dropped"]
-        if known.current:
+        if existing.current:
             return ["ok", "told"]
-    spec = known.plan
-    missed = [at for at in known.behind if not _too_late(step, spec, at)]
-    new = _left_out(known, len(known.behind) - len(missed))
+    spec = existing.plan
+    missed = [at for at in existing.behind if not _is_too_late(context, spec, at)]
+    new = _count_skipped(existing, len(existing.behind) - len(missed))
     new = replace(new, current="", begun=0, missed=missed)
-    _store(step, new if _is_busy(step, new) else _begin_next(step, new), known)
+    _store(context, new if _is_busy(context, new) else _start_next(context, new), existing)
     return ["ok", "told"]
 
 
-def _begin_next(step: CommandContext, schedule: Schedule) -> Schedule:
+def _start_next(context: CommandContext, schedule: Schedule) -> Schedule:
     if schedule.missed and not 0 < schedule.waiting < schedule.missed[0]:
-        return _begin(step, schedule, schedule.missed[0], awaited=True)
+        return _start_run(context, schedule, schedule.missed[0], awaited=True)
     if schedule.waiting:
-        return _begin(step, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
+        return _start_run(context, replace(schedule, waiting=NEVER), schedule.waiting, awaited=True)
     return schedule
 
 
-def _is_busy(step: CommandContext, schedule: Schedule) -> bool:
-    return bool(schedule.current or scheduled_runs.first(step.txn, schedule.id))
+def _is_busy(context: CommandContext, schedule: Schedule) -> bool:
+    return bool(schedule.current or scheduled_runs.first(context.txn, schedule.id))
 
 
-def not_begun(step: CommandContext, command: commands.NotBegun) -> Result:
-    """Count no run for a message that began none."""
-    message = outbox.find(step.txn, command.number)
+def not_started(context: CommandContext, command: commands.NotBegun) -> Result:
+    """Decrement a schedule's ``fired`` count for a message that started no run."""
+    message = outbox.find(context.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
-    known = None if parent is None or parent.path else find(step.txn, parent.id)
-    if known is None or not known.fired:  # a child of a run, or of a schedule that was dropped
+    existing = None if parent is None or parent.path else find(context.txn, parent.id)
+    if existing is None or not existing.fired:  # Its parent is a run, or a deleted schedule.
         return ["ok", "dropped"]
-    _store(step, replace(known, fired=known.fired - 1), known)
+    _store(context, replace(existing, fired=existing.fired - 1), existing)
     return ["ok", "told"]
 
 
-def _begin_or_wait(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+def _start_or_wait(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
     overlap = schedule.plan.overlap
-    if overlap in (SKIP, BUFFER_ONE) and step.now - at > LATE_MS:
-        return _make_up(step, schedule, at)
-    if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= step.now:
-        return _left_out(schedule)  # The next time has come as well, and would stop this run.
-    if overlap == ALLOW or not _is_busy(step, schedule):
-        return _begin(step, schedule, at, awaited=overlap != ALLOW)
+    if overlap in (SKIP, BUFFER_ONE) and context.now - at > LATE_MS:
+        return _catch_up(context, schedule, at)
+    if overlap in (CANCEL_OTHER, TERMINATE_OTHER) and 0 < schedule.next_at <= context.now:
+        return _count_skipped(schedule)  # The next time is due too, and would stop this run.
+    if overlap == ALLOW or not _is_busy(context, schedule):
+        return _start_run(context, schedule, at, awaited=overlap != ALLOW)
     if overlap in (SKIP, BUFFER_ONE):
         waits = not schedule.waiting and (overlap == BUFFER_ONE or schedule.missed)
-        return replace(schedule, waiting=at) if waits else _left_out(schedule)
-    how = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
-    scheduled_runs.close_all(step, schedule.id, how)
+        return replace(schedule, waiting=at) if waits else _count_skipped(schedule)
+    policy = outbox.CANCEL if overlap == CANCEL_OTHER else outbox.TERMINATE
+    scheduled_runs.close_all(context, schedule.id, policy)
     if schedule.waiting:
-        return replace(_left_out(schedule), waiting=at)
+        return replace(_count_skipped(schedule), waiting=at)
     if schedule.current:
-        outbox.close(step, schedule.begun, RunId(schedule.current), how)
+        outbox.close(context, schedule.begun, RunId(schedule.current), policy)
     return replace(schedule, waiting=at)
 
 
-def _make_up(step: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
-    """Begin the run of a missed time, or let it wait for its turn."""
+def _catch_up(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+    """Start the run for a missed time, or append the time to the backlog if another run is live."""
     missed = [*schedule.missed, at]
-    if len(missed) > MISSED_MAX:  # after several standstills
-        schedule = _left_out(schedule)
+    if len(missed) > MISSED_MAX:  # After several outages.
+        schedule = _count_skipped(schedule)
         del missed[1]
     schedule = replace(schedule, missed=missed)
-    return schedule if _is_busy(step, schedule) else _begin(step, schedule, at, awaited=True)
+    return (
+        schedule if _is_busy(context, schedule) else _start_run(context, schedule, at, awaited=True)
+    )
 
 
 def _post_start(
-    step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
+    context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
 ) -> tuple[RunId, int]:
-    """Post the start of the run of a time; return its id and the number of the message."""
+    """Post the start of the run for time ``at``; return the run's id and the message's number."""
     spec = schedule.plan
     run_id = run_id_of(schedule.id, at)
-    parent = Parent(schedule.id, 0, "", awaited, step.index)
+    parent = Parent(schedule.id, 0, "", awaited, context.index)
     begin = Begin(run_id, parent.encode(), spec.name, spec.version, spec.input)
-    lost = restored_runs.may_have_fired(step.txn, at, buffered=buffered)
-    return run_id, outbox.post(step, replace(begin, restored=lost))
+    maybe_started = restored_runs.may_have_fired(context.txn, at, buffered=buffered)
+    return run_id, outbox.post(context, replace(begin, restored=maybe_started))
 
 
-def _begin(step: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool) -> Schedule:
-    run_id, number = _post_start(step, schedule, at, awaited=awaited, buffered=awaited)
+def _start_run(
+    context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool
+) -> Schedule:
+    run_id, number = _post_start(context, schedule, at, awaited=awaited, buffered=awaited)
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
 
 
-def ask_again(step: CommandContext, schedule: Schedule) -> None:
-    """Post the start of the run that a schedule waits for once more, if it was dealt with."""
-    scheduled_runs.ask_again(step, schedule.id)
-    if schedule.current and outbox.find(step.txn, schedule.begun) is None:
+def request_again(context: CommandContext, schedule: Schedule) -> None:
+    """Post the start of a schedule's current run again, unless that message is still in the outbox."""
+    scheduled_runs.request_again(context, schedule.id)
+    if schedule.current and outbox.find(context.txn, schedule.begun) is None:
         spec = schedule.plan
-        parent = Parent(schedule.id, 0, "", awaited=True, asked=step.index).encode()
+        parent = Parent(schedule.id, 0, "", awaited=True, asked=context.index).encode()
         begin = Begin(RunId(schedule.current), parent, spec.name, spec.version, spec.input)
-        _store(step, replace(schedule, begun=outbox.post(step, begin)), schedule)
+        _store(context, replace(schedule, begun=outbox.post(context, begin)), schedule)
 
 
-def _left_out(schedule: Schedule, times: int = 1) -> Schedule:
+def _count_skipped(schedule: Schedule, times: int = 1) -> Schedule:
     return replace(schedule, left_out=schedule.left_out + times)
 
 
-def _too_late(step: CommandContext, spec: Spec, at: Millis) -> bool:
-    return bool(spec.catch_up) and step.now - at > spec.catch_up
+def _is_too_late(context: CommandContext, spec: Spec, at: Millis) -> bool:
+    return bool(spec.catch_up) and context.now - at > spec.catch_up
 
 
 # ------------------------------------------------------------------ storing and reading
@@ -394,8 +414,8 @@ def _check_id(schedule: str) -> None:
     runs.check_run_id(schedule)
 
 
-def _sealed_alike(old: Spec, new: Spec) -> bool:
-    """Return whether two differ only in how the same input was sealed."""
+def _differs_only_in_encryption(old: Spec, new: Spec) -> bool:
+    """Return whether two specs differ only in the encryption of the same input."""
     same = bare(old.input) == bare(new.input) and replace(old, input=new.input) == new
     return same and old.input != new.input
 
@@ -408,33 +428,35 @@ def _check_spec(data: bytes) -> Spec:
     if [type(value) for value in values] != _SPEC_TYPES:
         raise UsageError("these bytes hold no schedule")
     if any(isinstance(value, int) and not 0 <= value <= DUE_MAX for value in values):
-        raise UsageError("the times and the version of a schedule are not negative, nor endless")
+        raise UsageError("a time or the version of this schedule is negative or too large")
     spec = Spec(*values)
     if spec.overlap not in OVERLAPS:
-        raise UsageError(f"an overlap is one of {', '.join(OVERLAPS)}, not {spec.overlap!r:.40}")
+        raise UsageError(f"overlap must be one of {', '.join(OVERLAPS)}, not {spec.overlap!r:.40}")
     if max(len(spec.when), len(spec.zone), len(spec.name)) > TEXT_LENGTH_MAX:
         raise UsageError(f"name, times and zone have at most {TEXT_LENGTH_MAX} characters each")
-    if not isinstance(canonical(spec.input, "the input of a schedule"), list | dict | Sealed):
-        raise UsageError("the input of a schedule is a list by position or a map by name")
+    if not isinstance(
+        unpack_canonical(spec.input, "the input of a schedule"), list | dict | Sealed
+    ):
+        raise UsageError("the input of a schedule must be a list (by position) or a map (by name)")
     return spec
 
 
-def _bounded(spec: Spec, at: Millis) -> Millis:
-    """Return when a schedule fires next: never again once its end is passed."""
+def _checked_next_time(spec: Spec, at: Millis) -> Millis:
+    """Validate a schedule's next time; return it, or `NEVER` if it is past the schedule's end."""
     if at > DUE_MAX or 0 < at < spec.start_at:
-        raise UsageError("the next time of a schedule is from its start on")
+        raise UsageError("the next time of a schedule must be between its start and the year 10000")
     return NEVER if spec.end_at and at > spec.end_at else at
 
 
-def _store(step: CommandContext, new: Schedule, old: Schedule | None) -> None:
+def _store(context: CommandContext, new: Schedule, old: Schedule | None) -> None:
     before, after = None if old is None else old.due, new.due
     if before != after:
         if before is not None:
-            step.txn.delete(keyspace.due_key(before, new.id))
+            context.txn.delete(keyspace.due_key(before, new.id))
         if after is not None:
-            step.txn.put(keyspace.due_key(after, new.id), b"")
-    step.txn.put(keyspace.schedule_key(new.id), pack_record(astuple(new)[1:]))
-    step.events.append(ScheduleChanged(new.id))
+            context.txn.put(keyspace.due_key(after, new.id), b"")
+    context.txn.put(keyspace.schedule_key(new.id), pack_record(astuple(new)[1:]))
+    context.events.append(ScheduleChanged(new.id))
 
 
 def _decode(schedule: str, data: bytes) -> Schedule:
@@ -442,17 +464,18 @@ def _decode(schedule: str, data: bytes) -> Schedule:
     return Schedule(schedule, *values)
 
 
-def _changed(known: Schedule) -> Refused:
+def _revision_conflict(existing: Schedule) -> Refused:
     return Refused(
-        "schedule_conflict", f"schedule {known.id} is at revision {known.revision} by now"
+        "schedule_conflict",
+        f"schedule {existing.id} has changed; it is now at revision {existing.revision}",
     )
 
 
-def _found(reader: Reader, schedule: str) -> Schedule:
-    known = find(reader, schedule)
-    if known is None:
-        raise Refused("unknown_schedule", f"no schedule is called {schedule!r:.200}")
-    return known
+def _get_schedule(reader: Reader, schedule: str) -> Schedule:
+    existing = find(reader, schedule)
+    if existing is None:
+        raise Refused("unknown_schedule", f"schedule {schedule!r:.200} not found")
+    return existing
 
 
 def find(reader: Reader, schedule: str) -> Schedule | None:
@@ -462,13 +485,13 @@ def find(reader: Reader, schedule: str) -> Schedule | None:
 
 
 def by_id(reader: Reader, after: str = "") -> Iterator[Schedule]:
-    """Yield the schedules of the group behind ``after``, by id."""
+    """Yield the group's schedules whose ids sort after ``after``, in order."""
     start = keyspace.schedule_key(after) + b"\0" if after else b""
     for key, data in reader.scan(keyspace.SCHEDULES, start):
         yield _decode(key[len(keyspace.SCHEDULES) :].decode(), data)
 
 
 def by_due(reader: Reader) -> Iterator[tuple[Millis, str]]:
-    """Yield when each schedule fires next and its id, the earliest first."""
+    """Yield ``(next time, id)`` for each schedule that will fire, earliest first."""
     for key, _ in reader.scan(keyspace.DUE):
         yield Millis(keyspace.number_of(key[2:10])), key[10:].decode()

@@ -1,4 +1,4 @@
-"""Who may use the API, in group 0: ``t/<id>`` are tokens, ``v/<serial>`` revoked certificates."""
+"""API credentials in group 0. Keys: ``t/<id>`` tokens, ``v/<serial>`` revoked certificates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ ID_LENGTH: Final = 12
 
 
 class Token(NamedTuple):
-    """Times are milliseconds since 1970. A revoked one stays, so that a late copy of its command adds nothing."""
+    """A stored API token. Times are milliseconds since 1970.
+
+    A revoked token is kept, so that a late duplicate of its `AddToken` cannot restore it.
+    """
 
     digest: str
     name: str
@@ -31,7 +34,7 @@ class Token(NamedTuple):
 
     @property
     def id(self) -> str:
-        """What people call it; no secret."""
+        """The token's public id, which is not secret."""
         return self.digest[:ID_LENGTH]
 
 
@@ -47,12 +50,12 @@ def tokens(reader: Reader) -> Iterator[Token]:
 
 
 def revoked_certificates(reader: Reader) -> set[str]:
-    """Return their serial numbers, in hexadecimal digits."""
+    """Return the serial numbers of the revoked certificates, in hexadecimal."""
     return {key[len(REVOKED) :].decode() for key, _ in reader.scan(REVOKED)}
 
 
 def add(txn: Transaction, now: int, command: AddToken) -> None:
-    """Store a token; the same one again changes nothing."""
+    """Store a token. A duplicate changes nothing."""
     if not re.fullmatch("[0-9a-f]{64}", command.digest):
         raise UsageError("the digest of a token is its SHA-256, as 64 hexadecimal digits")
     if not (len(command.name) <= 100 and command.name.isprintable()):
@@ -62,11 +65,11 @@ def add(txn: Transaction, now: int, command: AddToken) -> None:
     new = Token(
         command.digest, command.name, command.scopes, now, now + command.lifetime, revoked=False
     )
-    known = find(txn, new.id)
-    if known is None:
+    existing = find(txn, new.id)
+    if existing is None:
         _put(txn, new)
-    elif known.digest != new.digest:
-        raise UsageError("another token has the same id; make a new one")
+    elif existing.digest != new.digest:
+        raise UsageError("another token has the same id; create a new one")
 
 
 def revoke(txn: Transaction, command: Revoke) -> None:
@@ -75,8 +78,8 @@ def revoke(txn: Transaction, command: Revoke) -> None:
         if not re.fullmatch("[0-9a-fA-F]{1,40}", command.id):
             raise UsageError("the serial number of a certificate has up to 40 hexadecimal digits")
         txn.put(REVOKED + b"%x" % int(command.id, 16), b"")
-    elif (known := find(txn, command.id)) is not None:
-        _put(txn, known._replace(revoked=True))
+    elif (existing := find(txn, command.id)) is not None:
+        _put(txn, existing._replace(revoked=True))
     else:
         raise UsageError("no token has this id; `raftoral tokens` lists them")
 

@@ -1,4 +1,4 @@
-"""Events of a history as one line each, for people and transcripts."""
+"""Format history events as single lines, for display and for transcripts."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ FIELDS_SHOWN: Final = 200
 
 
 def describe(event: Event) -> str:
-    """Return one line for people and transcripts: the kind, the path, and what was recorded."""
+    """Return an event as one line: its kind, its path and the recorded data."""
     return visible(_line(event))
 
 
@@ -66,14 +66,16 @@ def _line(event: Event) -> str:
         case CellSet(path, value):
             return f"CellSet {path} = {short(value)}"
         case AttemptFailed(path, attempt, error, _):
-            return f"AttemptFailed {path} attempt {attempt}: {_failure(error)}"
+            return f"AttemptFailed {path} attempt {attempt}: {_failure_text(error)}"
         case HeartbeatNoted(path, details):
             return f"HeartbeatNoted {path} {short(details)}"
         case Remembered(path, part, _, value):
             return f"Remembered {path} {part} = {short(value)}"
         case ActivityEnded(path, call, ok, value, attempts):
             tries = f" ({attempts} attempts)" if attempts > 1 else ""
-            return f"ActivityEnded {path} = {describe_call(call)} -> {_outcome(ok, value)}{tries}"
+            return (
+                f"ActivityEnded {path} = {describe_call(call)} -> {_outcome_text(ok, value)}{tries}"
+            )
         case TimerStarted(path, due):
             return f"TimerStarted {path} due {short(instant_of(due))}"
         case TimerFired(path):
@@ -86,16 +88,16 @@ def _line(event: Event) -> str:
             return f"BranchesOpened {path} with {n} branches"
         case BranchesClosed(path, order):
             return f"BranchesClosed {path} in the order {', '.join(map(str, order))}"
-        case ChildRequested(path, child, name, version, given):
-            return f"ChildRequested {path} = {name}{f' v{version}' if version else ''} {short(given)} as {child}"
+        case ChildRequested(path, child, name, version, arguments):
+            return f"ChildRequested {path} = {name}{f' v{version}' if version else ''} {short(arguments)} as {child}"
         case ChildAbandoned(path):
             return f"ChildAbandoned {path}"
         case ChildEnded(path, ok, value):
-            return f"ChildEnded {path} -> {_outcome(ok, value)}"
+            return f"ChildEnded {path} -> {_outcome_text(ok, value)}"
         case CallbackOpened(path):
             return f"CallbackOpened {path}"  # The token is a secret.
         case CallbackEnded(path, ok, value):
-            return f"CallbackEnded {path} -> {_outcome(ok, value)}"
+            return f"CallbackEnded {path} -> {_outcome_text(ok, value)}"
         case CompensationsRetried():
             return "CompensationsRetried"
         case StepSkipped(path, reason):
@@ -111,31 +113,33 @@ def _line(event: Event) -> str:
         case ValueRecorded(path, kind, value):
             return f"ValueRecorded {path} {kind} {short(value)}"
         case UpdateAnswered(path, update_id, value, ok, answer):
-            return f"UpdateAnswered {path} {short(value)} -> {_outcome(ok, answer)} ({update_id})"
-        case ContinuedAsNew(given, newest):
-            return f"ContinuedAsNew {short(given)}{' on the newest version' * newest}"
+            return (
+                f"UpdateAnswered {path} {short(value)} -> {_outcome_text(ok, answer)} ({update_id})"
+            )
+        case ContinuedAsNew(arguments, newest):
+            return f"ContinuedAsNew {short(arguments)}{' on the newest version' * newest}"
         case RunEnded("completed", value):
             return f"RunEnded completed {short(value)}"
         case RunEnded(status, value):
-            return f"RunEnded {status} {_failure(value)}"
+            return f"RunEnded {status} {_failure_text(value)}"
 
 
-def _outcome(ok: bool, value: Value) -> str:
-    return short(value) if ok else f"failed {_failure(value)}"
+def _outcome_text(ok: bool, value: Value) -> str:
+    return short(value) if ok else f"failed {_failure_text(value)}"
 
 
-def _failure(value: Value) -> str:
+def _failure_text(value: Value) -> str:
     error = as_error(value)
     return f"{error_line(error)} at {error.where}" if error.where else error_line(error)
 
 
 def error_line(error: WorkflowFailed) -> str:
-    """Return an error with its fields. The message is whole: it may name several errors."""
+    """Return an error with its fields. The message is not shortened, since it may name several errors."""
     return f"{error} {fields_text(error.details)}".rstrip()
 
 
 def fields_text(details: Mapping[str, Value]) -> str:
-    """Return the fields of an error, without what the engine has added; empty if there are none."""
+    """Format the fields of an error, except those that the engine added; empty if there are none."""
     own = {key: each for key, each in details.items() if key not in (LAST_HEARTBEAT, PARTS_TO_REDO)}
     if own.get("outcome") == "unknown":
         del own["outcome"]
@@ -143,7 +147,7 @@ def fields_text(details: Mapping[str, Value]) -> str:
 
 
 def describe_call(call: bytes) -> str:
-    """Return a recorded call as text, for example ``charge('o-1', 30)``."""
+    """Format a recorded call, for example as ``charge('o-1', 30)``."""
     match unpack(call):
         case [str(activity), list(args), dict(kwargs)]:
             parts = [short(arg, 40) for arg in args]
@@ -156,12 +160,12 @@ def describe_call(call: bytes) -> str:
 
 
 def last_key(path: str) -> str:
-    """Return the key of a step without its branch and its turn: ``book`` for ``legs[2]/book#1``."""
+    """Return a step's key without its branch and its counter: ``book`` for ``legs[2]/book#1``."""
     return path.rpartition("/")[2].partition("#")[0]
 
 
 def step_name(event: ActivityEnded | ChildEnded | CallbackEnded) -> str:
-    """Return the activity that has ended; for other steps, and in encrypted runs, the key. Never fails."""
+    """Return the name of the step's activity, or its key for other steps and encrypted runs. Never raises."""
     if isinstance(event, ActivityEnded):
         with suppress(CorruptionError):
             match unpack(event.call):

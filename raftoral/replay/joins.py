@@ -1,8 +1,8 @@
-"""Branches of one run, and the rule of each kind of group for when it is over.
+"""The branches of a run, and the rules that decide when a group of branches has finished.
 
-Pure bookkeeping: nothing here advances a generator. The interpreter reports how a branch ended, and
-a `Join` answers whether the others are to be stopped and what the group results in. The order in
-which branches end is the order of the log, so every replica decides equally.
+This is only bookkeeping: nothing here advances a generator. The interpreter reports how each branch ended, and a
+`Join` decides whether to stop the others and what the group returns. Branches end in log order, so every replica
+reaches the same decision.
 """
 
 from __future__ import annotations
@@ -43,13 +43,17 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """One generator of a run and where it stands.
+    """One generator of a run, and its scheduling state.
 
-    ``depth`` counts the groups that it is inside of. ``outbox`` holds the numbers of what it yielded and the history lacks; ``blocked`` is what it
-    waits for; ``held`` what it does once its outbox is committed, in lockstep, and ``unset`` the cell that gets
-    its value then. ``cancelling`` says
-    that it was asked to stop, ``cancel_due`` that `Cancelled` meets it at its next effect. One that
-    ``takes_back`` a step does so for ``caller``. Its code runs in ``variables``, a context of its own.
+    - ``depth``: the number of groups that enclose it.
+    - ``outbox``: the sequence numbers of the events that it has yielded and the history lacks.
+    - ``blocked``: what it waits for.
+    - ``held``, ``unset``: in lockstep, the continuation to run once its outbox is committed, and the checkpoint
+      and value to assign then.
+    - ``cancelling``: its cancellation was requested.
+    - ``cancel_due``: the exception to raise at its next blocking effect.
+    - ``takes_back``, ``caller``: the compensation that it runs, and the branch that requested it.
+    - ``variables``: the `contextvars` context in which its code runs.
     """
 
     scopes: Scopes
@@ -72,7 +76,7 @@ class Branch:
 
 
 def check_size(plan: Plan, rules: Rules) -> None:
-    """Refuse a group with too many branches in all; how many run at once is checked for the whole run."""
+    """Raise if a group has too many branches in total. Concurrency is limited separately, per run."""
     size = len(plan.makers)
     if size > BRANCHES_MAX and not rules.long_fan_outs:
         raise UsageError(
@@ -87,15 +91,28 @@ def check_size(plan: Plan, rules: Rules) -> None:
 
 
 class Join:
-    """A group of branches under way: what its parent branch is blocked on."""
+    """A running group of branches, on which its parent branch is blocked."""
 
     __slots__ = (
-        "begun", "branches", "closed", "done", "error", "merges", "order", "outcomes", "parent", "path", "plan",
-        "reason", "running", "stopping", "undo_error",
+        "branches",
+        "closed",
+        "compensation_error",
+        "done",
+        "error",
+        "merges",
+        "order",
+        "outcomes",
+        "parent",
+        "path",
+        "plan",
+        "reason",
+        "running",
+        "started",
+        "stopping",
     )  # fmt: skip
 
     def __init__(self, plan: Plan, path: str, parent: Branch, *, merges: bool = True) -> None:
-        """``merges``: failed compensations of several branches are one error; else the first counts."""
+        """With ``merges``, the failed compensations of several branches become one error; otherwise the first wins."""
         self.plan = plan
         self.merges = merges
         self.path = path
@@ -103,44 +120,46 @@ class Join:
         self.branches: dict[int, Branch] = {}
         self.outcomes: dict[int, Outcome[Any]] = {}
         self.order: list[int] = []
-        self.begun = 0
+        self.started = 0
         self.running = 0
         self.done = 0
         self.stopping = False
         self.closed = False
         self.reason = EVERY
         self.error: BaseException | None = None
-        self.undo_error: BaseException | None = None
+        self.compensation_error: BaseException | None = None
 
     @property
     def size(self) -> int:
-        """How many branches the group has, begun or not."""
+        """The total number of branches, whether started or not."""
         return len(self.plan.makers)
 
     @property
-    def over(self) -> bool:
-        """Return whether every branch that will ever begin has ended."""
-        return not self.running and (self.stopping or self.begun == self.size)
+    def is_finished(self) -> bool:
+        """Return whether every branch that will ever start has ended."""
+        return not self.running and (self.stopping or self.started == self.size)
 
-    def may_begin(self) -> bool:
-        """Return whether another branch begins now."""
+    def may_start(self) -> bool:
+        """Return whether another branch can start now."""
         limit = self.plan.limit
         return (
-            not self.stopping and self.begun < self.size and (limit is None or self.running < limit)
+            not self.stopping
+            and self.started < self.size
+            and (limit is None or self.running < limit)
         )
 
     def name_of(self, index: int) -> str:
-        """Return what a branch is called: its name, its index, or the key of its item."""
+        """Return a branch's label: its name, its index, or the key of its item."""
         return self.plan.segments[index].strip("[]")
 
-    def begin(self, branch: Branch) -> None:
-        """Note that a branch begins."""
+    def start(self, branch: Branch) -> None:
+        """Record that a branch has started."""
         self.branches[branch.index] = branch
-        self.begun += 1
+        self.started += 1
         self.running += 1
 
     def ended(self, branch: Branch, value: Any, error: BaseException | None) -> bool:
-        """Note how a branch ended; return whether the others are to be stopped now."""
+        """Record how a branch ended; return whether the other branches must now be stopped."""
         index = branch.index
         del self.branches[index]
         self.running -= 1
@@ -151,14 +170,18 @@ class Join:
         self.outcomes[index] = Outcome(index, self.name_of(index), status, value, error)
         self.done += status == DONE
         if self.stopping:
-            if error is not None and _undo_failed(error) and (self.merges or not self.undo_error):
-                self.undo_error = not_undone(error, self.undo_error)
+            if (
+                error is not None
+                and _is_compensation_failure(error)
+                and (self.merges or not self.compensation_error)
+            ):
+                self.compensation_error = not_undone(error, self.compensation_error)
             return False
-        self.stopping = self._decides(status, error)
+        self.stopping = self._ends_group(status, error)
         return self.stopping
 
-    def _decides(self, status: str, error: BaseException | None) -> bool:
-        """Return whether this end of a branch is the end of the group."""
+    def _ends_group(self, status: str, error: BaseException | None) -> bool:
+        """Return whether a branch that ended with ``status`` ends the whole group."""
         plan = self.plan
         if plan.mode == RACE:
             self.error = error
@@ -170,25 +193,25 @@ class Join:
         if plan.enough is not None and self.done >= plan.enough:
             self.reason = ENOUGH
             return True
-        beyond = plan.failures is not None and failed > plan.failures
-        if beyond or (plan.percent is not None and failed * 100 > plan.percent * self.size):
+        too_many = plan.failures is not None and failed > plan.failures
+        if too_many or (plan.percent is not None and failed * 100 > plan.percent * self.size):
             self.reason = TOO_MANY
             return True
         return False
 
     def result(self, cancelled: Cancelled | WorkflowFailed | None) -> Any:
-        """Return what the parent is answered with; raises what it is to be thrown instead.
+        """Return the group's result for the parent branch, or raise the exception to throw into that branch.
 
-        What a stopped branch could not take back comes first, so that it is not overlooked; then
-        that the parent itself was ``cancelled``.
+        A failed compensation in a stopped branch takes precedence, so that it is not overlooked. Next comes the
+        parent's own cancellation, ``cancelled``.
         """
         plan = self.plan
         error = self.error
         if cancelled is not None:
-            hidden = self.merges and _undo_failed(error)
+            hidden = self.merges and _is_compensation_failure(error)
             error = not_undone(error, cancelled) if error is not None and hidden else cancelled
-        if self.undo_error is not None:
-            error = not_undone(self.undo_error, error)
+        if self.compensation_error is not None:
+            error = not_undone(self.compensation_error, error)
         if error is not None:
             raise error
         if plan.mode == RACE:
@@ -202,10 +225,10 @@ class Join:
         return values if plan.listed else tuple(values)
 
     def _outcome(self, index: int) -> Outcome[Any]:
-        known = self.outcomes.get(index)
-        return known or Outcome(index, self.name_of(index), NOT_BEGUN)
+        outcome = self.outcomes.get(index)
+        return outcome or Outcome(index, self.name_of(index), NOT_BEGUN)
 
 
-def _undo_failed(error: BaseException | None) -> bool:
-    """Return whether a branch that was stopped could not take back what it had done."""
+def _is_compensation_failure(error: BaseException | None) -> bool:
+    """Return whether an error reports a failed compensation."""
     return isinstance(error, WorkflowFailed) and error.name == "CompensationFailed"

@@ -1,7 +1,8 @@
-"""Whether an attempt that raised may have done its work.
+"""Decide whether an attempt that raised an exception may still have taken effect.
 
-Judged once, from the live exception, by the node that made the attempt. Replays read only the recorded verdict,
-so these tables may change in any release. Clients are known by package and class name; none is imported.
+The node that made the attempt decides this once, from the live exception. Replays read only the recorded verdict,
+so these tables may change in any release. Client libraries are recognized by package and class name, without
+importing them.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ UNKNOWN: Final = "unknown"
 """The request may have been carried out: its response was lost or late."""
 
 UNREACHED: Final = "unreached"
-"""The request was not looked at, so the error says nothing about earlier attempts."""
+"""The request was never processed, so the error says nothing about earlier attempts."""
 
 FAILED: Final = "failed"
-"""The work is not done."""
+"""The attempt did not take effect."""
 
 _ERRORS_MAX: Final = 1_000
 
@@ -31,36 +32,38 @@ _ERRORS_MAX: Final = 1_000
 def outcome_of(error: BaseException) -> str:
     """Return `UNKNOWN`, `UNREACHED` or `FAILED` for an exception, with its causes and group members."""
     verdicts, seen = set[str](), set[int]()
-    waiting = [(error, False)]
-    while waiting and len(seen) < _ERRORS_MAX:
-        each, connecting = waiting.pop()
+    stack = [(error, False)]
+    while stack and len(seen) < _ERRORS_MAX:
+        each, connecting = stack.pop()
         if id(each) in seen:
             continue
         seen.add(id(each))
         try:
-            stated = _stated(each)
-            verdict = stated or _judged(each, connecting=connecting)
-            inner = [] if stated else [*_inner(each)]
-        except Exception:  # noqa: S112  An exception whose attributes raise tells nothing.
+            declared = _declared_outcome(each)
+            verdict = declared or _classify(each, connecting=connecting)
+            inner = [] if declared else [*_related_errors(each)]
+        except Exception:  # noqa: S112  Skip an exception whose attributes raise.
             continue
         if verdict == UNKNOWN:
             return UNKNOWN
         verdicts.add(verdict)
-        waiting += [(one, connecting or verdict == UNREACHED) for one in inner]
-    if waiting:
+        stack += [(one, connecting or verdict == UNREACHED) for one in inner]
+    if stack:
         return UNKNOWN
     return UNREACHED if UNREACHED in verdicts else FAILED
 
 
-def _stated(error: BaseException) -> str:
-    """Return the outcome that an exception states itself; empty if it states none."""
+def _declared_outcome(error: BaseException) -> str:
+    """Return the outcome that an exception declares explicitly; empty if it declares none."""
     details = getattr(error, "details", None)
-    stated = details.get("outcome") if isinstance(details, dict) else None
-    stated = stated or getattr(error, "outcome", None)
-    return stated if isinstance(stated, str) and stated in (UNKNOWN, UNREACHED, FAILED) else ""
+    declared = details.get("outcome") if isinstance(details, dict) else None
+    declared = declared or getattr(error, "outcome", None)
+    return (
+        declared if isinstance(declared, str) and declared in (UNKNOWN, UNREACHED, FAILED) else ""
+    )
 
 
-def _inner(error: BaseException) -> Iterator[BaseException]:
+def _related_errors(error: BaseException) -> Iterator[BaseException]:
     """Yield the errors that a traceback would show with this one, and those that it wraps."""
     context = None if error.__suppress_context__ else error.__context__
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
@@ -69,11 +72,11 @@ def _inner(error: BaseException) -> Iterator[BaseException]:
             yield each
 
 
-def _judged(error: BaseException, *, connecting: bool) -> str:
-    """Return the verdict of an exception's nearest known class; empty if there is none.
+def _classify(error: BaseException, *, connecting: bool) -> str:
+    """Return the verdict for an exception's nearest known class; empty if there is none.
 
-    Below a failure to connect, a socket's timeout or reset is part of ``connecting``. A client's own error there
-    belongs to an earlier request.
+    ``connecting`` means that the exception is wrapped in a failure to connect. A socket's timeout or reset is
+    then part of that failure, while a client library's own error belongs to an earlier request.
     """
     kinds = type(error).__mro__
     for kind in kinds:
@@ -88,7 +91,7 @@ def _judged(error: BaseException, *, connecting: bool) -> str:
 
 
 def _by_name(kind: type) -> str:
-    """Judge the errors of clients that are not listed by what they are commonly called."""
+    """Classify an error of an unlisted client library by common patterns in class names."""
     module = sys.modules.get(kind.__module__)
     if not is_library(kind.__module__, getattr(module, "__file__", None) or ""):
         return ""
@@ -99,7 +102,7 @@ def _by_name(kind: type) -> str:
 
 
 def _status(status: object) -> str:
-    """A gateway's 502 or 504 reports a lost response; with 408, 429 or 503 no request was processed."""
+    """Classify an HTTP status: 502 and 504 mean a lost response; 408, 429 and 503 an unprocessed request."""
     return UNKNOWN if status in (502, 504) else UNREACHED if status in (408, 429, 503) else FAILED
 
 
@@ -112,15 +115,15 @@ def _os(error: OSError) -> str:
     return UNREACHED if error.errno in no_route or "Connect call failed" in str(error) else ""
 
 
-def _unless(connecting: str) -> Callable[[Any], str]:
-    """For clients with one class for both: a broken connection, unless the message matches."""
+def _by_message(connecting: str) -> Callable[[Any], str]:
+    """Return a rule for a class that covers both cases: `UNREACHED` if the message matches, else `UNKNOWN`."""
     return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
 
 
 def _grpc(error: Any) -> str:
     code, details = error.code().name, error.details() or ""
     if code == "UNAVAILABLE":
-        return _unless("failed to connect|resol(ution|ving)|lookup failed")(details)
+        return _by_message("failed to connect|resol(ution|ving)|lookup failed")(details)
     lost = code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details
     return UNKNOWN if lost else UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
 
@@ -128,7 +131,7 @@ def _grpc(error: Any) -> str:
 def _postgres(error: Any) -> str:
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if state is None:
-        return _unless(
+        return _by_message(
             "connection failed|connection is (bad|closed)|connection to server (at|on)|could not connect"
             "|could not translate|failed to resolve"
         )(error)
@@ -142,9 +145,9 @@ def _mysql(error: Any) -> str:
     return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
 
 
-def _rules(unknown: str = "", unreached: str = "", **judged: Callable[[Any], str]) -> Any:
+def _rules(unknown: str = "", unreached: str = "", **classifiers: Callable[[Any], str]) -> Any:
     listed = dict.fromkeys(unknown.split(), UNKNOWN) | dict.fromkeys(unreached.split(), UNREACHED)
-    return {**listed, **judged}
+    return {**listed, **classifiers}
 
 
 _HTTPX: Final = _rules(
@@ -153,7 +156,7 @@ _HTTPX: Final = _rules(
     HTTPStatusError=_response,
 )
 _MODEL_API: Final = _rules(APIStatusError=_response, APITimeoutError=lambda _: FAILED)
-"""Their timeouts are judged by the cause, which says whether a connection was made."""
+"""Timeouts of these clients are classified by their cause, which shows whether a connection was made."""
 
 _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
     "builtins": _rules(
@@ -170,7 +173,7 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
     "socket": _rules(unreached="gaierror herror"),
     "ssl": _rules("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
     "subprocess": _rules("TimeoutExpired"),
-    # `urlopen` wraps only what fails before the request is sent completely.
+    # `urlopen` wraps only errors that occur before the request is fully sent.
     "urllib": _rules("ContentTooShortError", "URLError", HTTPError=lambda e: _status(e.code)),
     "raftoral": _rules("ProposalUnknown NodeStopped", "Unavailable"),
     "aiohttp": _rules(
@@ -206,10 +209,10 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
     "pymysql": _rules(OperationalError=_mysql),
     "redis": _rules(
         unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
-        ConnectionError=_unless("connecting to|No connection available"),
-        TimeoutError=_unless("connecting to"),
+        ConnectionError=_by_message("connecting to|No connection available"),
+        TimeoutError=_by_message("connecting to"),
     ),
-    # Its ConnectionError wraps the error of urllib3 that says which it was.
+    # Its ConnectionError wraps an error of urllib3, which decides the verdict.
     "requests": _rules(
         "Timeout ChunkedEncodingError ContentDecodingError",
         "ConnectTimeout ProxyError",

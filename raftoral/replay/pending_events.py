@@ -1,8 +1,8 @@
-"""What the code of a run has yielded, held against what its history records.
+"""Match the events that a run's code yields against the events in its history.
 
-Owns the comparison. An event that the code yields is checked against the record right where it is
-yielded, as long as the next record is the same; else it waits in the outbox until its record comes
-by. Each branch yields in an order of its own; the order of branches is that of the log.
+A yielded event is confirmed immediately if it equals the next recorded event. Otherwise it stays in the outbox
+until the matching event is fed. Events are ordered within each branch; only the log decides how branches
+interleave.
 """
 
 from __future__ import annotations
@@ -28,53 +28,53 @@ if TYPE_CHECKING:
 
 
 class Outbox:
-    """The yielded events that the history lacks, in their order; and how long the history is."""
+    """The yielded events that the history lacks, in order, and the current length and size of the history."""
 
     __slots__ = (
-        "_lines", "_pushed", "_recorded", "_sequence", "_sources", "entries", "heard", "position", "size",
+        "_lines", "_lookahead", "_recorded", "_sequence", "_sources", "entries", "last_input", "position", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.position = Position(0)
-        self.heard = Position(0)
-        """Where the last event stands that the code did not yield: it runs because of that one."""
+        self.last_input = Position(0)
+        """The position of the last event that the code did not yield, which is the event that resumed the code."""
         self.size = 0
         self.entries: dict[int, bytes] = {}
         self._lines: dict[int, str] = {}
         self._sources: dict[int, object] = {}
-        """What each event was made of."""
+        """The value that each event was built from."""
         self._sequence = 0
         self._recorded: Iterator[bytes] = iter(())
-        self._pushed: bytes | None = None
+        self._lookahead: bytes | None = None
 
     def __len__(self) -> int:
-        """Return how many yielded events the history lacks."""
+        """Return the number of yielded events that the history lacks."""
         return len(self.entries)
 
     def events(self) -> list[bytes]:
-        """Return the yielded events that the history lacks, the oldest first."""
+        """Return the yielded events that the history lacks, oldest first."""
         return list(self.entries.values())
 
     def stream(self, history: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the events that `put` has not met meanwhile: the caller has to take those."""
+        """Yield the events of ``history`` that the caller must process, skipping those that `put` confirms."""
         recorded = self._recorded = iter(history)
         while True:
-            data, self._pushed = self._pushed, None
+            data, self._lookahead = self._lookahead, None
             if data is None:
                 data = next(recorded, None)
             if data is None:
                 return
             yield data
 
-    def passed(self, data: bytes) -> None:
-        """Count an event that was taken otherwise."""
-        self.heard = self.position
+    def advance_past(self, data: bytes) -> None:
+        """Advance the position past an event that the code did not yield."""
+        self.last_input = self.position
         self.position = Position(self.position + 1)
         self.size += len(data)
 
-    def check_room(self, size: int) -> None:
-        """Refuse, with ``HistoryTooLong``, to run ahead beyond what a history may hold."""
-        # Two events are left: for `HistoryFull`, and for the end.
+    def check_capacity(self, size: int) -> None:
+        """Raise ``HistoryTooLong`` if another event of ``size`` bytes would exceed the history's hard limit."""
+        # Reserve two events: `HistoryFull` and the end.
         if (
             self.position + len(self.entries) >= 2 * HISTORY_EVENTS_MAX - 2
             or self.size + size > 2 * HISTORY_BYTES_MAX
@@ -84,17 +84,17 @@ class Outbox:
     def put(
         self, branch: Branch, data: bytes, line: Callable[[], str], source: object = None
     ) -> bool:
-        """Take what ``branch`` yields; return whether the history has it already.
+        """Add an event that ``branch`` yields; return True if the history already has it.
 
-        ``line`` says where the code stands, for the report of a divergence.
+        ``line`` returns the current source location, for reporting a divergence.
         """
         self.size += len(data)
-        if not self.entries and self._pushed is None:
+        if not self.entries and self._lookahead is None:
             recorded = next(self._recorded, None)
             if recorded == data:
                 self.position = Position(self.position + 1)
                 return True
-            self._pushed = recorded
+            self._lookahead = recorded
         number = self._sequence = self._sequence + 1
         self.entries[number] = data
         self._lines[number], self._sources[number] = line(), source
@@ -102,28 +102,28 @@ class Outbox:
         return False
 
     def oldest(self, branch: Branch | None) -> tuple[bytes, str] | None:
-        """Return the oldest event of ``branch`` that the history lacks, and its line.
+        """Return the oldest event of ``branch`` that the history lacks, and its source line.
 
-        Without a branch, that of all branches.
+        If ``branch`` is None, return the oldest event of any branch.
         """
         numbers = iter(self.entries) if branch is None else iter(branch.outbox)
         number = next(numbers, None)
         return None if number is None else (self.entries[number], self._lines[number])
 
     def repeats(self, branch: Branch | None, data: bytes, rules: Rules) -> bool:
-        """Return whether ``data`` is the record of the `oldest` event."""
+        """Return whether the recorded event ``data`` matches the `oldest` event."""
         number = next(iter(self.entries if branch is None else branch.outbox), None)
         if number is None:
             return False
-        known = self.entries[number]
+        yielded = self.entries[number]
         return (
-            known == data
-            or _same_failure(known, data)
-            or is_same_event(known, data, self._sources[number], rules)
+            yielded == data
+            or _same_failure(yielded, data)
+            or is_same_event(yielded, data, self._sources[number], rules)
         )
 
     def confirm(self, branch: Branch, data: bytes, rules: Rules) -> bool:
-        """Drop the oldest event of ``branch`` if ``data`` is its record; return whether it is."""
+        """Remove the oldest event of ``branch`` if the recorded event ``data`` matches it; return whether it does."""
         if not self.repeats(branch, data, rules):
             return False
         number = branch.outbox.popleft()
@@ -132,26 +132,26 @@ class Outbox:
         return True
 
     def withdraw(self, branch: Branch) -> None:
-        """Forget the newest event of ``branch`` that the history lacks: it is not to come."""
+        """Discard the newest pending event of ``branch``, which will never be settled."""
         number = branch.outbox.pop()
         self.size -= len(self.entries.pop(number))
         del self._lines[number], self._sources[number]
 
     def clear(self) -> None:
-        """Forget everything yielded: the run is over by other means."""
+        """Discard all pending events, because the run was ended from outside."""
         self.entries.clear()
         self._lines.clear()
         self._sources.clear()
 
 
 def _same_failure(expected: bytes, recorded: bytes) -> bool:
-    """Return whether both are failed ends of one name: a message may hold an address of memory."""
-    mine, theirs = decode(expected), decode(recorded)
-    if not isinstance(mine, RunEnded) or not isinstance(theirs, RunEnded):
+    """Return whether both events end a run with the same error name. Messages may contain memory addresses."""
+    yielded_event, recorded_event = decode(expected), decode(recorded)
+    if not isinstance(yielded_event, RunEnded) or not isinstance(recorded_event, RunEnded):
         return False
     return (
-        mine.status == theirs.status == "failed"
-        and isinstance(mine.value, list)
-        and isinstance(theirs.value, list)
-        and mine.value[0] == theirs.value[0]
+        yielded_event.status == recorded_event.status == "failed"
+        and isinstance(yielded_event.value, list)
+        and isinstance(recorded_event.value, list)
+        and yielded_event.value[0] == recorded_event.value[0]
     )

@@ -1,8 +1,8 @@
-"""Advances the generators of one run: takes what they yield, begins and ends their branches.
+"""Advance a run's generators: handle the effects that they yield, and start and finish branches.
 
-Owns `Scheduler`, the half of a replay that faces the code. Everything here follows from the events
-that were fed before; nothing is decided by the order in which generators happen to be resumed,
-since one is resumed only for an event, and branches begin and end in the order of the log.
+`Scheduler` is the half of a replay that drives the code; `Replay` adds the half that consumes events. Its
+behaviour depends only on the events fed so far. A generator is resumed only in response to an event, so branches
+start and end in log order.
 """
 
 from __future__ import annotations
@@ -91,20 +91,20 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 LIVE_BRANCHES_MAX: Final = 1_000
-"""How many branches of one run may be under way at once, beside the workflow itself."""
+"""How many branches of one run may be active at the same time, not counting the workflow itself."""
 
 NESTED_MAX: Final = 100
-"""How deep groups of branches may be nested: a cancellation goes down them by recursion."""
+"""How deeply groups of branches may be nested. Cancellation descends through them recursively."""
 
 
 _LATER: Final = object()
-"""Stands for an answer that the branch is given when it is resumed."""
+"""Returned instead of an effect's result when the branch will receive that result on a later resume."""
 
 
 class Body(Protocol):
-    """A started workflow of either front end.
+    """A started workflow, in Python or `.rwf`.
 
-    ``generator`` of `where` and `variables` is that of a branch; None is the workflow's own.
+    The ``generator`` argument of `where` and `variables` is a branch's generator; None means the workflow's own.
     """
 
     @property
@@ -119,7 +119,7 @@ class Body(Protocol):
 
     @property
     def is_python(self) -> bool:
-        """Whether Python's types describe its values; else the language's own do."""
+        """Whether its values have Python types, rather than those of `.rwf`."""
         ...
 
     @property
@@ -128,19 +128,19 @@ class Body(Protocol):
         ...
 
     def variables(self, generator: Any = None) -> dict[str, object]:
-        """Return the variables that are in sight where the generator stands."""
+        """Return the variables in scope at the generator's current position."""
         ...
 
     def where(self, generator: Any = None) -> tuple[str, int]:
-        """Return the file (or definition) and line where it stands; line 0 if unknown."""
+        """Return the generator's current file (or definition) and line. The line is 0 if unknown."""
         ...
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
-        """Return what is wrong with the code, and where; empty if it raised ``error`` on purpose."""
+        """Describe the bug that ``error`` reveals, with its location; empty if the code raised it on purpose."""
         ...
 
-    def new_input(self, given: object) -> Value:
-        """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
+    def new_input(self, new_input: object) -> Value:
+        """Return the next generation's input in its stored form; raise `InvalidInput` if it is invalid."""
         ...
 
 
@@ -149,13 +149,13 @@ Observer: TypeAlias = "Callable[[str, str], None]"
 
 
 class Scheduler:
-    """The code's half of `raftoral.replay.interpreter.Replay`; see there."""
+    """The base class of `raftoral.replay.interpreter.Replay` that drives the workflow's code."""
 
     def __init__(self, run_id: RunId, *, lockstep: bool, observe: Observer | None) -> None:
         self.run_id = run_id
         self.waits: dict[str, Wait] = {}
         self.logged_at: dict[str, tuple[str, int]] = {}
-        """File and line of each `Log` that was new to the history, for the owner to take."""
+        """The file and line of each `Log` that the history did not have yet. The owner consumes these."""
         self.changed: dict[str, None] = {}
         self.ended = False
         self.restarting = False
@@ -165,42 +165,42 @@ class Scheduler:
         self.committed: dict[str, bytes] = {}
         self.body: Body | None = None
         self.bugs: dict[Branch, tuple[str, BaseException]] = {}
-        """The branches that stand still because of a bug: in words, and as it was raised."""
+        """The branches that a bug has stopped, each with a description and the exception."""
         self.root = Branch(Scopes(), "")
         self.root.scopes.run_id = run_id
-        # By a weak reference: in a cycle, all of a run would wait for the collector.
+        # Use a weak reference: a cycle would keep the whole run in memory until the next garbage collection.
         self.root.scopes.is_bug = partial(_is_bug_in, weakref.ref(self))
-        self._ahead = Outbox()
+        self._pending = Outbox()
         self._lockstep = lockstep
         self._observe = observe
         self._owners: dict[str, Branch] = {}
-        self._callers: dict[str, dict[Branch, None]] = {}
-        """The branches that wait for a callback, in the order in which they came."""
+        self._callback_waiters: dict[str, dict[Branch, None]] = {}
+        """The branches that wait for each callback, in the order in which they started waiting."""
         self._paths: set[str] = set()
         self._children: dict[str, str] = {}
         self._live_branches = 0
-        self._doubted: dict[str, dict[str, Position]] = {}
-        """Where the parts stand of steps that may have worked: a saga attempts those once more."""
-        self._dropped: set[str] = set()
-        self._left: dict[str, Wait] = {}
-        """What was still waited for when the code was through."""
+        self._parts_in_doubt: dict[str, dict[str, Position]] = {}
+        """The positions of the parts of each step with an unknown outcome. A saga attempts such a step again."""
+        self._abandoned: set[str] = set()
+        self._open_at_end: dict[str, Wait] = {}
+        """The waits that were still open when the code finished."""
         self._arrived: dict[str, ChildEnded | CallbackEnded] = {}
         self._held: dict[Branch, None] = {}
         self._ready: deque[tuple[Branch, BaseException | None, Any]] = deque()
-        self._undoing: dict[str, Branch] = {}
-        """The branches that take steps back, by the paths of those."""
+        self._compensating: dict[str, Branch] = {}
+        """The branches that run compensations, by the path of the compensated step."""
         self._skipped: set[str] = set()
-        """The steps that are not to be taken back any more."""
-        self._not_undone: dict[str, TakeBack] = {}
-        """The steps that could not be taken back, by path."""
+        """The steps whose compensation was skipped."""
+        self._failed_compensations: dict[str, TakeBack] = {}
+        """The steps whose compensation failed, by path."""
         self._ended_with: tuple[object, BaseException | None] = None, None
-        """The result of the workflow, and what it raised."""
-        self._last: Callable[[], None] | None = None
-        """What ends the run, or its generation, once nothing is left to be taken back."""
+        """The workflow's return value and its exception."""
+        self._deferred_end: Callable[[], None] | None = None
+        """The continuation that ends the run or its generation once all compensations have finished."""
 
     # -------------------------------------------------------------- resuming
     def _resume(self, branch: Branch, value: object) -> None:
-        """Have the branch go on with ``value`` once what is under way has come to rest."""
+        """Queue a branch to be resumed with ``value`` by `_run_ready`."""
         branch.blocked = None
         self._ready.append((branch, None, value))
 
@@ -211,8 +211,8 @@ class Scheduler:
     def _read(self, event: Any, kind: Any) -> Any:
         """Return the value of an event as the type ``kind``.
 
-        A callback may have been completed where its type was not known. Plain data that does not fit is
-        then the fault of its sender, and the workflow gets the error.
+        A callback may have been completed on a node that did not know its type. Plain data of the wrong type is
+        then the sender's fault, and the error is raised in the workflow.
         """
         if type(event) is CallbackEnded and not holds_objects(event.value):
             return self.rules.values.taken(event.value, kind)
@@ -220,10 +220,10 @@ class Scheduler:
             return self.rules.values.read(event.value, kind)
         except Unreadable as error:
             what = f"the stored value of step `{event.path}`"
-            raise UnreadableValue(self.run_id, self._ahead.position, what, str(error)) from None
+            raise UnreadableValue(self.run_id, self._pending.position, what, str(error)) from None
 
-    def _answer(self, branch: Branch, event: Any, kind: Any) -> None:
-        """Have the branch go on with the value of an event as the type ``kind``."""
+    def _resume_with_value(self, branch: Branch, event: Any, kind: Any) -> None:
+        """Resume a branch with an event's value as the type ``kind``, or throw the conversion error into it."""
         try:
             value = self._read(event, kind)
         except UnreadableValue:
@@ -233,43 +233,43 @@ class Scheduler:
         else:
             self._resume(branch, value)
 
-    def _pump(self) -> None:
-        """Advance every branch that has something to go on with, until all are at rest."""
+    def _run_ready(self) -> None:
+        """Advance the ready branches until none is left."""
         while self._ready and not self.ended:
             branch, error, value = self._ready.popleft()
             if not branch.ended:
                 branch.variables.run(self._advance, branch, error, value)
 
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
-        """Run one generator through what needs no answer until it blocks or ends."""
+        """Run one generator until it blocks or ends."""
         generator = branch.generator
         assert generator is not None, "a branch is advanced once it has begun"
         token = current_scopes.set(branch.scopes)
         try:
             if isinstance(value, ContinueAsNew):
-                effect: Effect[Any] = value  # It had to wait until all was taken back.
+                effect: Effect[Any] = value  # It was deferred until all compensations had finished.
             else:
                 effect = generator.send(value) if error is None else generator.throw(error)
             while True:
                 try:
-                    answer = self._take(branch, effect)
+                    result = self._handle_effect(branch, effect)
                 except NonDeterminismError:
                     raise
                 except (RaftoralError, Cancelled) as refused:
                     effect = generator.throw(refused)
                     continue
-                if branch.blocked is not None or answer is _LATER or self.ended:
+                if branch.blocked is not None or result is _LATER or self.ended:
                     return
                 if self._lockstep and branch.outbox:
-                    self._hold(branch, partial(self._resume, branch, answer))
+                    self._hold(branch, partial(self._resume, branch, result))
                     return
-                effect = generator.send(answer)
+                effect = generator.send(result)
         except StopIteration as stop:
             self._finish(branch, stop.value, None)
         except NonDeterminismError:
             raise
         except (Exception, SystemExit, GeneratorExit, Cancelled) as failure:
-            # Nothing that a workflow raises may leave the node's loop.
+            # No exception from a workflow may escape into the node's loop.
             if self.is_bug(failure):
                 self._stand_still(branch, failure)
             else:
@@ -278,56 +278,56 @@ class Scheduler:
             current_scopes.reset(token)
 
     def is_bug(self, error: BaseException) -> bool:
-        """Return whether the code did not mean to raise ``error``."""
+        """Return whether ``error`` is a bug in the workflow, rather than raised on purpose."""
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def _stand_still(self, branch: Branch, error: BaseException) -> None:
-        """Leave a branch where its code has a bug; only a cancellation goes on from there."""
+        """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
         assert self.body is not None
         branch.blocked = Broken(error)
         self.bugs[branch] = self.body.bug(error, branch.generator), error
 
     def _finish(self, branch: Branch, value: object, error: BaseException | None) -> None:
-        """A generator is over: that of the workflow ends the run, that of a branch its group."""
+        """Handle the end of a generator: a branch of a group, a compensation, or the workflow itself."""
         branch.ended = True
         join = branch.join
         if join is not None:
             self._branch_ended(join, branch, value, error)
             return
         if branch.takes_back is not None:
-            self._taken_back(branch.takes_back, branch.caller, error)
+            self._compensation_ended(branch.takes_back, branch.caller, error)
             return
         self._ended_with = value, error
-        if self._undoing:
-            self._last = partial(self._finish, branch, value, error)
+        if self._compensating:
+            self._deferred_end = partial(self._finish, branch, value, error)
             return
         is_plain = type(error) is WorkflowFailed and error.name == "CompensationFailed"
-        if is_plain and self._not_undone and not self.rules.compensates_concurrently:
+        if is_plain and self._failed_compensations and not self.rules.compensates_concurrently:
             # After a retry of the compensations, the run must not end with the old message.
-            self._ended_with = value, CompensationFailed(self._not_undone.values(), None)
-        error = remaining(error, self._not_undone.values())
+            self._ended_with = value, CompensationFailed(self._failed_compensations.values(), None)
+        error = remaining(error, self._failed_compensations.values())
         if error is not None:
             data = failed_bytes(error, self.rules)
         else:
             assert self.body is not None
             data = end_bytes(value, self.body.returns, self.rules, floats=self.body.floats)
         self._yield(branch, "", data, value)
-        self._over()
+        self._mark_ended()
 
-    def _over(self) -> None:
+    def _mark_ended(self) -> None:
         self.ended = True
         self.changed.update(dict.fromkeys(self.waits))
-        self._left = dict(self.waits)
+        self._open_at_end = dict(self.waits)
         self.waits.clear()
         self._ready.clear()
 
     # -------------------------------------------------------------- lockstep
     def _hold(self, branch: Branch, then: Callable[[], None]) -> None:
-        """Have the branch stand where it is until all that it yielded is committed."""
+        """Suspend a branch until all the events that it has yielded are committed, and then call ``then``."""
         branch.held = then
         self._held[branch] = None
 
-    def _unhold(self, branch: Branch) -> None:
+    def _release(self, branch: Branch) -> None:
         if branch.unset is not None:
             cell, value = branch.unset
             cell.value, branch.unset = value, None
@@ -335,19 +335,19 @@ class Scheduler:
         self._held.pop(branch, None)
         if then is not None:
             then()
-            self._pump()
+            self._run_ready()
 
     def run_ahead(self) -> None:
-        """Run ahead as a node would have: what comes now may change where branches end."""
+        """Release all held branches, as on a node, because the next event may depend on how far they have run."""
         lockstep, self._lockstep = self._lockstep, False
         for branch in list(self._held):
-            self._unhold(branch)
+            self._release(branch)
         self._lockstep = lockstep
 
-    # -------------------------------------------------------------- what is yielded
-    def _take(self, branch: Branch, effect: object) -> object:
-        """Note what was yielded; return the answer if it is known, else block the branch."""
-        if type(effect) is Compute:  # The most common one first.
+    # -------------------------------------------------------------- effects
+    def _handle_effect(self, branch: Branch, effect: object) -> object:
+        """Handle a yielded effect: return its result if that is known, and otherwise block the branch."""
+        if type(effect) is Compute:  # The most common effect first.
             return self._block(branch, effect)
         match effect:
             case Checkpoint():
@@ -361,29 +361,31 @@ class Scheduler:
                     self.logged_at[path] = self.body.where(branch.generator)
                 return None
             case StartWorkflow():
-                return self._ask_child(branch, effect, self._path(branch, effect.key, "start"))
+                return self._request_child(branch, effect, self._path(branch, effect.key, "start"))
             case ContinueAsNew():
-                return self._restart(branch, effect)
+                return self._continue_as_new(branch, effect)
             case _:
                 return self._block(branch, effect)
 
     def _block(self, branch: Branch, effect: object) -> object:
-        """Take an effect that has to be waited for; a cancelled branch meets `Cancelled` here."""
-        self._meet_cancelled(branch)
+        """Handle an effect that has to wait. A pending cancellation of the branch is raised here."""
+        self._raise_if_cancelled(branch)
         match effect:
             case Compute():
                 if effect.options.undo is not None and branch.scopes.undo is None:
                     raise UsageError(f"{effect!r} has a compensation, but no `Saga` is around it")
                 call = call_bytes(effect, self.rules)
                 path = self._path(branch, effect.key, "compute")
-                sought = effect.options.outcome_of
-                parts = {} if sought is None else dict(self._doubted.get(sought[0], {}))
+                outcome_of = effect.options.outcome_of
+                parts = (
+                    {} if outcome_of is None else dict(self._parts_in_doubt.get(outcome_of[0], {}))
+                )
                 wait: Wait = ComputeWait(
                     path,
                     effect,
                     call,
-                    unsure=sought is not None,
-                    since=self._ahead.heard,
+                    unsure=outcome_of is not None,
+                    since=self._pending.last_input,
                     parts=parts,
                     rules=self.rules,
                 )
@@ -402,18 +404,18 @@ class Scheduler:
                 wait = TokenWait(self._path(branch, key, "callback"), effect)
             case CallWorkflow(key=key):
                 path = self._path(branch, key, "call")
-                child = self._ask_child(branch, effect, path)
+                child = self._request_child(branch, effect, path)
                 wait = ChildWait(path, child, effect)
             case AwaitCallback(pending):
                 return self._await_callback(branch, pending.path, pending.kind)
             case Group():
                 self._open_group(branch, effect)
-                return _LATER  # Its answer may be on its way already: a group can be empty.
+                return _LATER  # An empty group has already queued its result.
             case Broken(error=error):
                 self._stand_still(branch, error)
                 return None
             case TakeBack() | TakenBack():
-                self._undo(branch, effect)
+                self._compensate(branch, effect)
                 return None
             case Saga():
                 raise UsageError("a saga is run by `yield from Saga(...)`, not by `yield`")
@@ -425,19 +427,19 @@ class Scheduler:
         self._wait(branch, wait)
         return None
 
-    def _meet_cancelled(self, branch: Branch) -> None:
+    def _raise_if_cancelled(self, branch: Branch) -> None:
         if branch.cancel_due is not None and not branch.scopes.shield:
             due, branch.cancel_due = branch.cancel_due, None
             raise due
 
     def _wait(self, branch: Branch, wait: Wait) -> None:
-        branch.blocked, branch.blocked_since = wait, self._ahead.heard
+        branch.blocked, branch.blocked_since = wait, self._pending.last_input
         self.waits[wait.path] = wait
         self.changed[wait.path] = None
         self._owners[wait.path] = branch
 
     def _drop(self, path: str) -> None:
-        """Forget a wait: it is answered, or its branch was cancelled."""
+        """Remove a wait, because it was resolved or its branch was cancelled."""
         if self.waits.pop(path, None) is not None:
             self.changed[path] = None
 
@@ -445,7 +447,7 @@ class Scheduler:
         kind = effect.kind
         path = self._path(branch, effect.key)
         if kind is None and type(effect.value) is float:
-            kind = object  # A float is stored only where the code says so.
+            kind = object  # Floats are stored only where the code declares them.
         cell: Cell[Any] = Cell(
             path,
             effect.value,
@@ -456,13 +458,13 @@ class Scheduler:
         try:
             self._set_cell(branch, cell, effect.value)
         except UsageError:
-            self._paths.discard(path)  # A step that is refused has not taken its name.
+            self._paths.discard(path)  # A rejected step does not use up its name.
             raise
         self.cells[path] = cell
         return cell
 
     def _set_cell(self, branch: Branch, cell: Cell[Any], value: object) -> None:
-        """Yield a `CellSet`; the cell then holds the value as it will be read back."""
+        """Yield a `CellSet`. The checkpoint then holds the value as it will be read back."""
         if self._owners.get(cell.path) is not branch:
             raise UsageError(
                 f"checkpoint `{cell.path}` belongs to another branch; give the result back and set "
@@ -478,18 +480,18 @@ class Scheduler:
             cell.value = stored
 
     def _emit(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
-        """Yield an event, unless the code runs ahead without bound; see `Outbox.put`."""
-        self._ahead.check_room(len(data))
+        """Yield an event, after checking that the history has space for it; see `Outbox.put`."""
+        self._pending.check_capacity(len(data))
         return self._yield(branch, path, data, source)
 
     def _yield(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
-        recorded = self._ahead.put(branch, data, lambda: self.where(branch), source)
+        recorded = self._pending.put(branch, data, lambda: self.where(branch), source)
         if not recorded and path:
             self._owners[path] = branch
         return recorded
 
     def _path(self, branch: Branch, key: str | None, kind: str = "") -> str:
-        """Return the path of a step here: of its key, or counted by its kind without one."""
+        """Reserve and return the path for a new step: from its key, or else from its kind and a counter."""
         scopes = branch.scopes
         path = scopes.unnamed(kind) if key is None else scopes.path(key)
         if path in self._paths:
@@ -502,18 +504,18 @@ class Scheduler:
         self._paths.add(path)
         return path
 
-    # -------------------------------------------------------------- children, callbacks, restart
-    def _ask_child(
+    # -------------------------------------------------------------- children, callbacks, continue as new
+    def _request_child(
         self, branch: Branch, effect: CallWorkflow[Any] | StartWorkflow, path: str
     ) -> str:
         assert self.started is not None
         child = self._children.get(path) or f"{self.run_id}/{self.started.generation}/{path}"
-        given = self.rules.values.input(effect.given)
+        child_input = self.rules.values.input(effect.given)
         detached = isinstance(effect, StartWorkflow)
-        asked = ChildRequested(
-            path, child, effect.name, effect.version, given, effect.closing, detached
+        request = ChildRequested(
+            path, child, effect.name, effect.version, child_input, effect.closing, detached
         )
-        self._emit(branch, path, encode(asked, floats=True), effect.given)
+        self._emit(branch, path, encode(request, floats=True), effect.given)
         return child
 
     def _await_callback(self, branch: Branch, path: str, kind: Any) -> object:
@@ -524,53 +526,55 @@ class Scheduler:
             return self._read(arrived, kind)
         branch.blocked = self.waits[path]
         self._owners[path] = branch
-        self._callers.setdefault(path, {})[branch] = None
+        self._callback_waiters.setdefault(path, {})[branch] = None
         return None
 
-    def _restart(self, branch: Branch, effect: ContinueAsNew) -> object:
+    def _continue_as_new(self, branch: Branch, effect: ContinueAsNew) -> object:
         if branch is not self.root:
             raise UsageError(
                 "`ContinueAsNew` belongs to the workflow itself, not to one of its branches"
             )
-        self._meet_cancelled(branch)
-        if self._undoing:
-            self._last = partial(self._resume, branch, effect)
+        self._raise_if_cancelled(branch)
+        if self._compensating:
+            self._deferred_end = partial(self._resume, branch, effect)
             return _LATER
-        failed = remaining(None, self._not_undone.values())
+        failed = remaining(None, self._failed_compensations.values())
         if failed is not None:
-            for step in self._not_undone.values():
-                step.alone = False  # The code gets the failure here.
+            for step in self._failed_compensations.values():
+                step.alone = False  # The failure is raised in the code here.
             raise failed
         assert self.body is not None
-        given = self.body.new_input(effect.given)
-        last = ContinuedAsNew(given, effect.newest)
-        self._yield(branch, "", encode(last, floats=True), effect.given)  # It ends this history.
+        new_input = self.body.new_input(effect.given)
+        last = ContinuedAsNew(new_input, effect.newest)
+        self._yield(
+            branch, "", encode(last, floats=True), effect.given
+        )  # The generation's last event.
         self.restarting = True
-        self._over()
+        self._mark_ended()
         return None
 
     def _cancel_restart(self, reason: str) -> None:
-        """Have `Cancelled` meet the code at a `ContinueAsNew` that is not settled, as at any wait.
+        """Raise `Cancelled` at a `ContinueAsNew` that is not settled yet, as at any other wait.
 
-        The next generation would not know about the request.
+        Otherwise the request would be lost, since the next generation has a new history.
         """
-        self._not_over()
+        self._withdraw_end()
         self.root.cancelling = True
         self._throw(self.root, Cancelled(reason))
 
-    def _not_over(self) -> None:
-        """Take back the end that the code has yielded: it is not settled, and will not be."""
-        self._ahead.withdraw(self.root)
+    def _withdraw_end(self) -> None:
+        """Withdraw the end that the code has yielded. It is not settled, and never will be."""
+        self._pending.withdraw(self.root)
         self.restarting = self.ended = False
-        self.waits.update(self._left)
-        self.changed.update(dict.fromkeys(self._left))
+        self.waits.update(self._open_at_end)
+        self.changed.update(dict.fromkeys(self._open_at_end))
 
     # -------------------------------------------------------------- groups of branches
     def _open_group(self, branch: Branch, effect: Group[Any]) -> None:
         plan = effect.plan
         check_size(plan, self.rules)
-        more = len(plan.makers) if plan.limit is None else min(plan.limit, len(plan.makers))
-        if self._live_branches + more > LIVE_BRANCHES_MAX:
+        starting = len(plan.makers) if plan.limit is None else min(plan.limit, len(plan.makers))
+        if self._live_branches + starting > LIVE_BRANCHES_MAX:
             raise LimitExceeded(
                 f"a run has at most {LIVE_BRANCHES_MAX:,} branches under way; use `.limit(n)`"
             )
@@ -581,36 +585,36 @@ class Scheduler:
         self._emit(branch, path, encode(BranchesOpened(path, join.size)))
         branch.blocked = join
         if self._lockstep and branch.outbox:
-            self._hold(branch, lambda: self._begin_more(join))
+            self._hold(branch, lambda: self._start_branches(join))
         else:
-            self._begin_more(join)
+            self._start_branches(join)
 
-    def _begin_more(self, join: Join) -> None:
-        """Begin as many branches as the group allows now; end the group if none is left."""
-        while join.may_begin():
-            self._begin(join)
-        if join.over:
+    def _start_branches(self, join: Join) -> None:
+        """Start as many branches as the group allows now, and close the group if all have ended."""
+        while join.may_start():
+            self._start_branch(join)
+        if join.is_finished:
             self._close_group(join)
 
-    def _begin(self, join: Join) -> None:
-        index = join.begun
+    def _start_branch(self, join: Join) -> None:
+        index = join.started
         segment = join.plan.segments[index]
         *inside, key = join.path.split("/")
-        around = join.parent.scopes
+        outer_scopes = join.parent.scopes
         place = Scopes(inside).within(key, segment)
-        scopes = Scopes(place, around.undo)
-        scopes.is_bug = around.is_bug
+        scopes = Scopes(place, outer_scopes.undo)
+        scopes.is_bug = outer_scopes.is_bug
         parent = join.parent
         variables = parent.variables.copy()
         branch = Branch(scopes, "/".join(place), join, index, parent.depth + 1, variables=variables)
-        join.begin(branch)
+        join.start(branch)
         self._live_branches += 1
-        self._told(branch, "begun")
+        self._notify_observer(branch, "begun")
         try:
             flow = variables.run(join.plan.makers[index])
             branch.generator = iter(Saga(flow)) if join.plan.mode == RACE else flow
         except Exception as error:
-            branch.generator = _failing(error)
+            branch.generator = _failing_generator(error)
         self._resume(branch, None)
 
     def _branch_ended(
@@ -618,18 +622,18 @@ class Scheduler:
     ) -> None:
         self._live_branches -= 1
         stop = join.ended(branch, value, error)
-        self._told(branch, join.outcomes[branch.index].status)
+        self._notify_observer(branch, join.outcomes[branch.index].status)
         if self._lockstep and branch.outbox:
-            # A node would not have waited either; only what the group does next is held.
-            self._hold(branch, lambda: self._go_on(join, stop=stop))
+            # A node would not wait here either, so hold only the group's next action.
+            self._hold(branch, lambda: self._continue_group(join, stop=stop))
         else:
-            self._go_on(join, stop=stop)
+            self._continue_group(join, stop=stop)
 
-    def _go_on(self, join: Join, *, stop: bool) -> None:
+    def _continue_group(self, join: Join, *, stop: bool) -> None:
         if stop:
             for other in list(join.branches.values()):
                 self._cancel(other, "another branch ended first")
-        self._begin_more(join)
+        self._start_branches(join)
 
     def _close_group(self, join: Join) -> None:
         parent = join.parent
@@ -654,12 +658,12 @@ class Scheduler:
         else:
             self._resume(parent, result)
 
-    # -------------------------------------------------------------- taking steps back
-    def _undo(self, branch: Branch, effect: TakeBack | TakenBack) -> None:
-        """Begin to take a step back, or wait until some are; a cancelled branch does not wait."""
+    # -------------------------------------------------------------- compensation
+    def _compensate(self, branch: Branch, effect: TakeBack | TakenBack) -> None:
+        """Start a compensation, or wait for running ones. A cancelled branch does not wait."""
         if isinstance(effect, TakenBack):
             if branch.cancelling:
-                _leave_alone(effect)
+                _detach(effect)
             elif not effect.over:
                 branch.blocked = effect
             return
@@ -668,45 +672,46 @@ class Scheduler:
             return
         branch.blocked = effect
         effect.in_turn = not self.rules.compensates_concurrently
-        self._begin_undoing(branch, effect)
+        self._start_compensation(branch, effect)
 
-    def _begin_undoing(self, caller: Branch, step: TakeBack) -> None:
-        undoing = Branch(
+    def _start_compensation(self, caller: Branch, step: TakeBack) -> None:
+        branch = Branch(
             Scopes(), step.path, takes_back=step, caller=caller, variables=caller.variables.copy()
         )
-        undoing.scopes.shield = 1
-        undoing.generator = step.flow()
-        self._undoing[step.path] = undoing
-        self._resume(undoing, None)
+        branch.scopes.shield = 1
+        branch.generator = step.flow()
+        self._compensating[step.path] = branch
+        self._resume(branch, None)
 
-    def _taken_back(
+    def _compensation_ended(
         self, step: TakeBack, caller: Branch | None, error: BaseException | None
     ) -> None:
-        """Note how it ended, and let the branches that wait for it go on."""
+        """Record how a compensation ended, and resume whatever waits for it."""
         step.over, step.error = True, error
-        del self._undoing[step.path]
+        del self._compensating[step.path]
         if error is not None:
-            self._not_undone[step.path] = step
+            self._failed_compensations[step.path] = step
         blocked = None if caller is None else caller.blocked
         if blocked is step or (isinstance(blocked, TakenBack) and blocked.over):
             assert caller is not None
             self._resume(caller, None)
-        if self._last is not None and not self._undoing:
-            last, self._last = self._last, None
+        if self._deferred_end is not None and not self._compensating:
+            last, self._deferred_end = self._deferred_end, None
             last()
 
     # -------------------------------------------------------------- cancelling
     def _cancel(self, branch: Branch, reason: str, error: WorkflowFailed | None = None) -> None:
-        """Ask a branch to stop, once: where it waits, or at the next effect to be waited for.
+        """Cancel a branch, at most once: at its current wait, or else at its next blocking effect.
 
-        With ``error`` it meets that one, which asks for nothing, and only what it waits for is stopped.
+        With ``error``, raise that instead of `Cancelled`. The current wait is then interrupted, but the branch
+        does not count as cancelled.
         """
         if branch.ended or branch.cancelling:
             return
         branch.cancelling = error is None
         cancelled = error or Cancelled(reason)
         if branch.cancelling and isinstance(branch.blocked, TakenBack):
-            _leave_alone(branch.blocked)
+            _detach(branch.blocked)
             self._resume(branch, None)
         blocked = None if branch.scopes.shield else branch.blocked
         match blocked:
@@ -717,7 +722,7 @@ class Scheduler:
                 blocked.stopping = True
                 for inner in list(blocked.branches.values()):
                     self._cancel(inner, reason)
-                if blocked.over:
+                if blocked.is_finished:
                     self._close_group(blocked)
             case ComputeWait():
                 branch.cancel_due = cancelled
@@ -725,7 +730,7 @@ class Scheduler:
                 self.changed[blocked.path] = None
             case ChildWait(path):
                 self._yield(branch, path, encode(ChildAbandoned(path)))
-                self._leave_wait(branch, path, cancelled)
+                self._abandon_wait(branch, path, cancelled)
             case CallbackWait():
                 self._throw(branch, cancelled)
             case Broken() if error is not None:
@@ -734,40 +739,42 @@ class Scheduler:
                 del self.bugs[branch]
                 self._throw(branch, cancelled)
             case _:
-                self._leave_wait(branch, blocked.path, cancelled)
+                self._abandon_wait(branch, blocked.path, cancelled)
 
-    def _leave_wait(self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed) -> None:
+    def _abandon_wait(
+        self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed
+    ) -> None:
         self._drop(path)
-        self._dropped.add(path)
+        self._abandoned.add(path)
         self._throw(branch, cancelled)
 
-    # -------------------------------------------------------------- looking
-    def _told(self, branch: Branch, what: str) -> None:
+    # -------------------------------------------------------------- inspection
+    def _notify_observer(self, branch: Branch, what: str) -> None:
         if self._observe is not None:
             self._observe(branch.path, what)
 
     def where(self, branch: Branch | None = None) -> str:
-        """Return ``file:line`` of the statement that a branch stands at; empty if unknown."""
+        """Return the ``file:line`` of a branch's current statement; empty if unknown."""
         if self.body is None:
             return ""
         if branch is not None and branch.caller is not None:
-            branch = branch.caller  # What takes a step back is no code of the workflow.
+            branch = branch.caller  # A compensation's generator is not workflow code.
         name, line = self.body.where(None if branch is None else branch.generator)
         return f"{name}:{line}" if line else name
 
 
 def _is_bug_in(replay: weakref.ref[Scheduler], error: BaseException) -> bool:
-    advancing = replay()
-    return advancing is not None and advancing.is_bug(error)
+    scheduler = replay()
+    return scheduler is not None and scheduler.is_bug(error)
 
 
-def _leave_alone(effect: TakenBack) -> None:
-    """Have the end of the run wait for what is not taken back yet, instead of the branch."""
+def _detach(effect: TakenBack) -> None:
+    """Detach unfinished compensations from their branch, so that the end of the run waits for them instead."""
     for step in effect.steps:
         step.alone = not step.over
 
 
-def _failing(error: Exception) -> Generator[Effect[Any], Any, Any]:
-    """Return a branch that fails as it begins."""
+def _failing_generator(error: Exception) -> Generator[Effect[Any], Any, Any]:
+    """Return a generator that raises ``error`` as soon as it starts."""
     yield from ()
     raise error

@@ -1,7 +1,7 @@
-"""Applies a log entry of a8fbda7 to a converted state, with the effect that it had there.
+"""Apply a log entry of a8fbda7 to a converted state, with the effect that it had in a8fbda7.
 
-Most commands go to the current handlers; the functions here cover where the rules have changed. Each
-run that a command has touched is then stored as `state.converted` would store it.
+Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run
+that a command touched is then stored as `state.converted` would store it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import RunId
 from raftoral.kv import Overlay
 from raftoral.machines import commands, keyspace, outbox, runs, schedules, search, starting
-from raftoral.machines.appends import finish
+from raftoral.machines.appends import end_run
 from raftoral.machines.children import parent_of
 from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.generations import FORK_BYTES_MAX
@@ -32,7 +32,7 @@ Handlers: TypeAlias = "Mapping[type[Command], Callable[[CommandContext, Any], ob
 
 EVENTS_MAX: Final = 20_000
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""a8fbda7 terminated a run whose history would pass one of these."""
+"""a8fbda7 terminated a run whose history would exceed either limit."""
 
 _ARRIVALS: Final = (
     commands.Cancel,
@@ -43,75 +43,75 @@ _ARRIVALS: Final = (
 )
 
 
-def apply(step: CommandContext, data: bytes, handlers: Handlers) -> None:
-    """Apply one entry. It has no result: whoever proposed it was stopped for the migration."""
-    step.txn.put(keyspace.AGE, state.age_at(step.now))
-    _apply(CommandContext(step.txn, step.index, step.now), data, handlers, depth=0)
+def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
+    """Apply one entry. There is no result, because its proposer was stopped for the migration."""
+    context.txn.put(keyspace.AGE, state.age_at(context.now))
+    _apply(CommandContext(context.txn, context.index, context.now), data, handlers, depth=0)
 
 
-def _apply(step: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
+def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
-        draft = Overlay(step.txn)
-        playing = replace(step, txn=draft)
+        overlay = Overlay(context.txn)
+        nested = replace(context, txn=overlay)
         command = None
         match unpack_record(data):
             case ["forget", int(before), int(keep), int(limit)]:
-                _forget(playing, before, keep, limit)
+                _forget(nested, before, keep, limit)
             case _:
                 command = commands.decode(data)
-                _play(playing, command, handlers, depth)
+                _dispatch(nested, command, handlers, depth)
         if not isinstance(command, commands.Many | commands.Delivered):
-            _normalize(playing, draft, step.txn, is_arrival=isinstance(command, _ARRIVALS))
-        draft.pour(step.txn)
+            _normalize(nested, overlay, context.txn, is_arrival=isinstance(command, _ARRIVALS))
+        overlay.pour(context.txn)
 
 
-def _play(step: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
+def _dispatch(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
     match command:
         case commands.Many(many) if depth == 0:
             for each in many:
-                _apply(step, each, handlers, depth=1)
+                _apply(context, each, handlers, depth=1)
         case commands.Delivered(group, number, low, inner) if depth <= 1:
-            if outbox.take(step, group, number, low):
-                _apply(replace(step, origin=(group, number)), inner, handlers, depth=2)
+            if outbox.accept(context, group, number, low):
+                _apply(replace(context, origin=(group, number)), inner, handlers, depth=2)
         case commands.Settle():
-            _settle(step, command, handlers)
+            _settle(context, command, handlers)
         case commands.StartRun():
-            _start(step, command, handlers)
+            _start(context, command, handlers)
         case commands.RetryRun():
-            retrying.retry(step, command)
+            retrying.retry(context, command)
         case commands.Adopt(events=events):
             if sum(map(len, events)) <= FORK_BYTES_MAX:
                 handlers[commands.Adopt](
-                    step, replace(command, events=[*map(legacy.upgraded, events)])
+                    context, replace(command, events=[*map(legacy.upgraded, events)])
                 )
         case commands.OutboxDone(numbers):
             for number in numbers:
-                _outbox_done(step, number)
+                _outbox_done(context, number)
         case commands.Fired():
-            _fire(step, command)
+            _fire(context, command)
         case _ if type(command) in handlers:
-            handlers[type(command)](step, command)
+            handlers[type(command)](context, command)
         case _:
             pass
 
 
-def _settle(step: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
-    """The owner has fenced the settlement by the digest of the old bytes."""
-    run = runs.find(step.txn, command.run_id)
+def _settle(context: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
+    """Apply a settlement whose ``chain`` is a digest of the events in their old encoding."""
+    run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
         return
     if (command.epoch, command.base) != (run.epoch, run.length):
         return
-    old = [*map(legacy.original, runs.history(step.txn, run.id))]
+    old = [*map(legacy.original, runs.history(context.txn, run.id))]
     if command.chain != history.chained(b"", old):
         return
     events = [*map(legacy.upgraded, command.events)]
     if _is_too_long([*old, *command.events]) and not history.is_kind(
         events[-1], history.ContinuedAsNew
     ):
-        finish(step, run, _terminated())
+        end_run(context, run, _terminated())
     else:
-        handlers[commands.Settle](step, replace(command, chain=run.chain, events=events))
+        handlers[commands.Settle](context, replace(command, chain=run.chain, events=events))
 
 
 def _is_too_long(old: Sequence[bytes]) -> bool:
@@ -126,47 +126,47 @@ def _terminated() -> history.RunEnded:
     return history.RunEnded(runs.TERMINATED, [history.HISTORY_TOO_LONG, message, {}])
 
 
-def _start(step: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
-    """A child that had ended was joined by a new parent of the same id, not replaced."""
-    known, parent = runs.find(step.txn, command.run_id), parent_of(command.parent)
+def _start(context: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
+    """Start a run. In a8fbda7, a new parent with a reused id joined an ended child instead of replacing it."""
+    existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if (
-        known is None
-        or known.live
+        existing is None
+        or existing.live
         or parent is None
-        or known.parent == command.parent
-        or (command.request and command.request == known.request)
+        or existing.parent == command.parent
+        or (command.request and command.request == existing.request)
         or command.policy == commands.REJECT
-        or (command.policy == commands.RETRY_FAILED and known.status != runs.COMPLETED)
+        or (command.policy == commands.RETRY_FAILED and existing.status != runs.COMPLETED)
     ):
-        handlers[commands.StartRun](step, command)
-    elif starting.does_same(known, command):
-        starting.join(step, known, command, parent)
+        handlers[commands.StartRun](context, command)
+    elif starting.has_same_input(existing, command):
+        starting.join(context, existing, command, parent)
 
 
-def _outbox_done(step: CommandContext, number: int) -> None:
-    """A child was closed even if its parent had asked for it again."""
-    message = outbox.find(step.txn, number)
+def _outbox_done(context: CommandContext, number: int) -> None:
+    """Remove a handled message. a8fbda7 closed the child even if its parent had requested it again."""
+    message = outbox.find(context.txn, number)
     if isinstance(message, outbox.Begin) and message.then:
-        outbox.drop(step.txn, number)
-        outbox.close(step, number, message.run_id, message.then)
+        outbox.drop(context.txn, number)
+        outbox.close(context, number, message.run_id, message.then)
     else:
-        outbox.done(step, commands.OutboxDone([number]))
+        outbox.acknowledge(context, commands.OutboxDone([number]))
 
 
-def _fire(step: CommandContext, command: commands.Fired) -> None:
-    """A late firing was treated like a punctual one, unless it was beyond ``catch_up``."""
-    known = schedules.find(step.txn, command.schedule)
-    if known is not None and command.at <= step.now:
-        catch_up = known.plan.catch_up
-        if not catch_up or step.now - command.at <= catch_up:
-            step = replace(step, now=command.at)
-    schedules.fired(step, command)
+def _fire(context: CommandContext, command: commands.Fired) -> None:
+    """Fire a schedule. a8fbda7 treated a late firing as punctual, unless it was later than ``catch_up``."""
+    existing = schedules.find(context.txn, command.schedule)
+    if existing is not None and command.at <= context.now:
+        catch_up = existing.plan.catch_up
+        if not catch_up or context.now - command.at <= catch_up:
+            context = replace(context, now=command.at)
+    schedules.fire(context, command)
 
 
-def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
-    """Remove up to ``limit`` runs that ended before a time or are not among the ``keep`` newest."""
-    txn = step.txn
-    outbox.let_go(step)
+def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
+    """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
+    txn = context.txn
+    outbox.release_runs(context)
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )
@@ -174,39 +174,41 @@ def _forget(step: CommandContext, before: int, keep: int, limit: int) -> None:
     for due, _, run_id in runs.removable(txn):
         ended_at = due - commands.RETENTION_MS
         if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
-            break  # Not before: runs that ended together went by id, and here go by generation.
+            break  # Only here: a8fbda7 broke ties by id, but this index breaks them by generation.
         oldest.append((ended_at, run_id))
     for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
         if ended_at >= before and removed >= surplus:
             break
         run = runs.find(txn, run_id)
-        assert run is not None, "an index names a run that is not there"
+        assert run is not None, "an index refers to a missing run"
         search.clear(txn, run)
         runs.remove(txn, run)
         keyspace.clear(txn, keyspace.run_prefix(run_id))
         txn.delete(keyspace.MIGRATED + run_id.encode())
 
 
-def _normalize(step: CommandContext, draft: Overlay, before: Reader, *, is_arrival: bool) -> None:
-    """Remove from the draft what a8fbda7 did not keep, and store its runs in their converted form."""
-    for key, value in [*draft.writes.items()]:
+def _normalize(
+    context: CommandContext, overlay: Overlay, before: Reader, *, is_arrival: bool
+) -> None:
+    """Remove from ``overlay`` what a8fbda7 did not store, and rewrite its runs in their converted form."""
+    for key, value in [*overlay.writes.items()]:
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
-            _store_again(step, run_id, runs.find(before, run_id), is_arrival=is_arrival)
-    for key, value in [*draft.writes.items()]:
+            _rewrite_run(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
+    for key, value in [*overlay.writes.items()]:
         if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
-            draft.delete(key)
+            overlay.delete(key)
 
 
-def _store_again(
-    step: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
+def _rewrite_run(
+    context: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
 ) -> None:
-    txn = step.txn
+    txn = context.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"
     if old is not None and old.generation != run.generation:
         keyspace.clear(txn, keyspace.history_prefix(run_id, old.generation))
-        ended_age = step.now if old.live else old.ended_age
+        ended_age = context.now if old.live else old.ended_age
         txn.delete(keyspace.removable_key(ended_age + old.retention, old.generation, run_id))
     events = _events(txn, run_id)
     if (
@@ -216,7 +218,7 @@ def _store_again(
         and _is_too_long([*map(legacy.original, events)])
     ):
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
-        run = finish(step, run, _terminated())
+        run = end_run(context, run, _terminated())
         events = _events(txn, run_id)
     txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
     for key, value in state.stored(run, events):
@@ -225,6 +227,6 @@ def _store_again(
 
 
 def _events(reader: Reader, run_id: RunId) -> list[bytes]:
-    """Return a history without `HistoryFull`, which a8fbda7 did not have; it can only be last."""
+    """Return a history without `HistoryFull`, which a8fbda7 did not have. It can only be the last event."""
     stored = runs.history(reader, run_id)
     return [legacy.marked(e) for e in stored if not history.is_kind(e, history.HistoryFull)]

@@ -1,10 +1,10 @@
-"""Which failures and timeouts in a history led to the run's end. Pure functions of events.
+"""Find the failures and timeouts in a history that caused the run's end. Pure functions of events.
 
-A history does not record what the code caught, so the order of events decides. A failure is *handled* if the run
-made progress behind it, in the same branch or after its group: attempting it again could do the work of its
-fallback twice. What only follows the failure that ended the run is cleanup, not progress.
+A history does not record which errors the code caught, so this is inferred from the order of events. A failure is
+*handled* if the run made progress after it, in the same branch or after the branch's group. Retrying it could
+duplicate the work of its fallback. Whatever follows the failure that ended the run is cleanup, not progress.
 
-These rules are replicated: a change needs a new format.
+Every replica applies these rules, so changing them requires a new format.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
     BranchesOpened,
+    BranchProgress,
     CallbackEnded,
     ChildAbandoned,
     ChildEnded,
     ChildRequested,
     SignalReceived,
+    StepEnd,
     TimerFired,
     UpdateAnswered,
 )
@@ -34,51 +36,49 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
     from raftoral.values import Value
 
-Ended: TypeAlias = ActivityEnded | ChildEnded | CallbackEnded
-
 Lane: TypeAlias = tuple[str, ...]
-"""Where a step runs: group and branch of each group around it, the outermost first."""
+"""The position of a step among branches: (group, branch) for each enclosing group, flattened, outermost first."""
 
 
 class Blame(NamedTuple):
-    """Positions in a history: what led to its end, and the failures that have to stay as they are."""
+    """Positions in a history: the ``causes`` of its end, and the ``handled`` failures, which must not be retried."""
 
     causes: frozenset[int]
     handled: frozenset[int]
 
 
-def is_failure(event: Event) -> TypeGuard[Ended]:
-    """Return whether a step failed by itself: it is no compensation, and its branch was not cancelled."""
-    failed = isinstance(event, Ended) and not event.ok and not event.path.startswith(UNDO)
-    return failed and not _is_cut_off(event)
+def is_failure(event: Event) -> TypeGuard[StepEnd]:
+    """Return whether an event is a step's own failure, rather than a compensation's or a cancellation."""
+    failed = isinstance(event, StepEnd) and not event.ok and not event.path.startswith(UNDO)
+    return failed and not _is_cancellation(event)
 
 
-def of_failed(
-    events: Sequence[Event], undone: Collection[str], is_end: Callable[[Value], bool]
+def blame_failure(
+    events: Sequence[Event], compensated: Collection[str], is_end: Callable[[Value], bool]
 ) -> Blame:
-    """Return the blame for a failed run; ``is_end`` says whether it ended with that very failure."""
-    history = _History(events, undone)
-    same = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
-    last = history.deciding(same) if same else history.last_setback()
+    """Return the blame for a failed run. ``is_end`` tests whether a failure is the one that the run ended with."""
+    history = _History(events, compensated)
+    matching = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
+    last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
     if last is None:
         return history.blame(len(events), None, (), lambda _at: False)
 
-    def belongs(at: int) -> bool:
+    def is_related(at: int) -> bool:
         if _are_concurrent(history.lanes[at], history.lanes[last]):
-            return is_failure(events[at]) or (not same and history.is_timeout(at))
-        is_alike = not same or _name(events[at]) == _name(events[last])
-        return at < last and is_failure(events[at]) and is_alike
+            return is_failure(events[at]) or (not matching and history.is_timeout(at))
+        has_same_name = not matching or _name(events[at]) == _name(events[last])
+        return at < last and is_failure(events[at]) and has_same_name
 
-    return history.blame(len(events), last, {*same}, belongs)
-
-
-def of_stopped(events: Sequence[Event], undone: Collection[str], stopped_at: int) -> Blame:
-    """Return the blame for a run that was cancelled or terminated at a position: no step caused that."""
-    return _History(events, undone).blame(stopped_at, None, (), lambda _at: False)
+    return history.blame(len(events), last, {*matching}, is_related)
 
 
-class _Later:
-    """The events of one kind that a walk from the end of a history has passed."""
+def blame_stop(events: Sequence[Event], compensated: Collection[str], stopped_at: int) -> Blame:
+    """Return the blame for a run that was cancelled or terminated at ``stopped_at``. No step is a cause."""
+    return _History(events, compensated).blame(stopped_at, None, (), lambda _at: False)
+
+
+class _LaterEvents:
+    """Counts, by lane, the events of one kind that a backward scan of a history has passed."""
 
     def __init__(self) -> None:
         self._inside: Counter[Lane] = Counter()
@@ -87,20 +87,20 @@ class _Later:
         self._inside.update(lane[:length] for length in range(len(lane) + 1))
 
     def follow(self, lane: Lane) -> bool:
-        """Return whether any of them is not in a branch beside that lane."""
+        """Return whether any of these events follows ``lane`` sequentially, rather than in a concurrent branch."""
         inside = self._inside
-        beside = sum(
+        concurrent = sum(
             inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
         )
-        return inside[()] > beside
+        return inside[()] > concurrent
 
 
 class _History:
     """The events of a run, each with its lane."""
 
-    def __init__(self, events: Sequence[Event], undone: Collection[str]) -> None:
+    def __init__(self, events: Sequence[Event], compensated: Collection[str]) -> None:
         self._events = events
-        self._undone = undone
+        self._compensated = compensated
         self._sizes = {each.path: each.n for each in events if isinstance(each, BranchesOpened)}
         self._claimed = {each.path for each in events if isinstance(each, AttemptClaimed)}
         self.lanes = [self._lane(getattr(each, "path", "")) for each in events]
@@ -110,7 +110,7 @@ class _History:
         lane: list[str] = []
         scopes, prefix = path.split("/"), ""
         for scope, following in pairwise(scopes):
-            keys = (prefix + scope[:at] for at, sign in enumerate(scope) if sign == "[")
+            keys = (prefix + scope[:at] for at, char in enumerate(scope) if char == "[")
             if prefix + scope in self._sizes:
                 lane += prefix + scope, following
             elif group := next((each for each in keys if each in self._sizes), None):
@@ -119,19 +119,19 @@ class _History:
         return tuple(lane)
 
     def _find_races(self) -> set[str]:
-        """Return the groups that ended before all of their branches had."""
+        """Return the groups that ended before all their branches had finished."""
         active: defaultdict[str, set[str]] = defaultdict(set)
-        found: set[str] = set()
+        races: set[str] = set()
         for event, lane in zip(self._events, self.lanes, strict=True):
-            if _is_cut_off(event):
-                found.update(lane[::2])
-            elif isinstance(event, Ended | SignalReceived | UpdateAnswered | TimerFired):
+            if _is_cancellation(event):
+                races.update(lane[::2])
+            elif isinstance(event, BranchProgress):
                 for group, branch in zip(lane[::2], lane[1::2], strict=True):
                     active[group].add(branch)
-        return found | {group for group, size in self._sizes.items() if len(active[group]) < size}
+        return races | {group for group, size in self._sizes.items() if len(active[group]) < size}
 
     def is_timeout(self, at: int) -> bool:
-        """Return whether an event may end a time limit: that of a signal, or a sleep in a race."""
+        """Return whether the event at ``at`` may be a timeout: that of a signal, or a sleep in a race."""
         event = self._events[at]
         if not isinstance(event, TimerFired):
             return False
@@ -141,7 +141,7 @@ class _History:
     def _has_effect(self, event: Event) -> bool:
         match event:
             case ActivityEnded(path, ok=True):
-                return not path.startswith(UNDO) and path not in self._undone
+                return not path.startswith(UNDO) and path not in self._compensated
             case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
                 return True
             case _:
@@ -150,7 +150,7 @@ class _History:
                 )
 
     def _must_not_repeat(self, event: Event) -> bool:
-        """Return whether a step that may run at most once has failed, but may have worked."""
+        """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
         return (
             isinstance(event, ActivityEnded)
             and event.path in self._claimed
@@ -158,19 +158,19 @@ class _History:
             and _is_in_doubt(event)
         )
 
-    def deciding(self, same: Sequence[int]) -> int:
-        """Return which of several equal failures ended the run: the last whose branch was not cancelled."""
-        wanted, cut_off = {*same}, _Later()
+    def deciding_failure(self, matching: Sequence[int]) -> int:
+        """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""
+        wanted, cancellations = {*matching}, _LaterEvents()
         for at in reversed(range(len(self._events))):
-            if at in wanted and not cut_off.follow(self.lanes[at]):
+            if at in wanted and not cancellations.follow(self.lanes[at]):
                 return at
-            if _is_cut_off(self._events[at]):
-                cut_off.add(self.lanes[at])
-        return same[-1]
+            if _is_cancellation(self._events[at]):
+                cancellations.add(self.lanes[at])
+        return matching[-1]
 
-    def last_setback(self) -> int | None:
-        """Return the last failure or timeout behind which nothing had an effect; None if there is none."""
-        effects = _Later()
+    def last_failure_or_timeout(self) -> int | None:
+        """Return the position of the last failure or timeout after which nothing took effect, or None."""
+        effects = _LaterEvents()
         for at in reversed(range(len(self._events))):
             event, lane = self._events[at], self.lanes[at]
             if self._has_effect(event) or self._must_not_repeat(event):
@@ -180,25 +180,31 @@ class _History:
         return None
 
     def blame(
-        self, until: int, last: int | None, same: Collection[int], belongs: Callable[[int], bool]
+        self,
+        until: int,
+        last: int | None,
+        matching: Collection[int],
+        is_related: Callable[[int], bool],
     ) -> Blame:
-        """Sort the setbacks. Progress counts before ``until``; ``last`` is the one that ended the run."""
+        """Classify failures and timeouts. Only progress before ``until`` counts; ``last`` is what ended the run."""
         causes, handled = set[int](), set[int]()
-        progress, doubts = _Later(), _Later()
+        progress, in_doubt = _LaterEvents(), _LaterEvents()
         for at in reversed(range(len(self._events))):
             event, lane = self._events[at], self.lanes[at]
             if at == last:
                 causes.add(at)
             elif is_failure(event):
-                # A later step that may have worked is a fallback too, unless this one may have as well.
-                passed = progress.follow(lane) or (doubts.follow(lane) and not _is_in_doubt(event))
-                if at in same and last is not None and at > last:
+                # A later step with an unknown outcome is also a fallback, unless this outcome is unknown too.
+                is_superseded = progress.follow(lane) or (
+                    in_doubt.follow(lane) and not _is_in_doubt(event)
+                )
+                if at in matching and last is not None and at > last:
                     causes.add(at)
-                elif at not in same and (passed or self._must_not_repeat(event)):
+                elif at not in matching and (is_superseded or self._must_not_repeat(event)):
                     handled.add(at)
-                elif not passed and belongs(at):
+                elif not is_superseded and is_related(at):
                     causes.add(at)
-            elif isinstance(event, TimerFired) and not progress.follow(lane) and belongs(at):
+            elif isinstance(event, TimerFired) and not progress.follow(lane) and is_related(at):
                 causes.add(at)
             is_cleanup = (
                 last is not None and at > last and not _are_concurrent(lane, self.lanes[last])
@@ -208,7 +214,7 @@ class _History:
             if self._has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
                 progress.add(lane)
             elif is_failure(event) and _is_in_doubt(event):
-                doubts.add(lane)
+                in_doubt.add(lane)
         return Blame(frozenset(causes), frozenset(handled))
 
 
@@ -219,15 +225,15 @@ def _are_concurrent(one: Lane, other: Lane) -> bool:
 
 
 def _name(event: Event) -> Value:
-    failed = isinstance(event, Ended) and not event.ok
+    failed = isinstance(event, StepEnd) and not event.ok
     return event.value[0] if failed and isinstance(event.value, list) else None  # type: ignore[union-attr]
 
 
-def _is_in_doubt(event: Ended) -> bool:
+def _is_in_doubt(event: StepEnd) -> bool:
     return not event.ok and outcome_unknown(event.value)
 
 
-def _is_cut_off(event: Event) -> bool:
+def _is_cancellation(event: Event) -> bool:
     return isinstance(event, ChildAbandoned) or (
         isinstance(event, ActivityEnded) and _name(event) == "Cancelled"
     )

@@ -1,8 +1,10 @@
-"""What a retried run knows about the steps that it reaches again.
+"""Records of the steps that a retry dropped from a history, for use when the run reaches them again.
 
-Owns the records of the steps that retries have dropped from its history. The rules it keeps: what is done
-and was not taken back is not done twice; an attempt that is repeated has the idempotency key that it had;
-other work never has a key that was used.
+Invariants:
+
+- A completed step that was not compensated is never repeated.
+- A repeated attempt keeps its idempotency key.
+- A different call never reuses an idempotency key.
 """
 
 from __future__ import annotations
@@ -34,10 +36,11 @@ if TYPE_CHECKING:
 
 
 class ReusableStep(NamedTuple):
-    """What is known of one step.
+    """The record of one dropped step.
 
-    ``keys`` is the generation in its idempotency key if it is asked for the same ``call`` as before,
-    ``other`` for another one. ``answer`` is the event that answers it, empty if it is to be attempted.
+    ``keys`` is the generation in the step's idempotency key if the code makes the same ``call`` as before, and
+    ``other`` is the generation if it makes a different call. ``answer`` is the encoded event to reuse as the
+    step's outcome, or empty if the step must be attempted.
     """
 
     call: bytes
@@ -46,41 +49,41 @@ class ReusableStep(NamedTuple):
     answer: bytes = b""
 
 
-EVERY_OTHER = ""
-"""The path of the entry for all steps without a record, if those steps get new keys."""
+DEFAULT_PATH = ""
+"""The path of the default record. It exists if steps without their own record get new keys."""
 
 
 def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
-    data = reader.get(keyspace.again_key(run_id, path))
+    data = reader.get(keyspace.dropped_step_key(run_id, path))
     return None if data is None else ReusableStep(*unpack_record(data))
 
 
 def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
-    """Return the generation in the idempotency key of a step that is asked for ``call``."""
+    """Return the generation to use in the idempotency key of a step that makes ``call``."""
     if run.keys == run.generation:
         return run.keys
-    known = _find(reader, run.id, path) or _find(reader, run.id, EVERY_OTHER)
-    if known is None:
+    record = _find(reader, run.id, path) or _find(reader, run.id, DEFAULT_PATH)
+    if record is None:
         return run.keys
-    return known.keys if bare(known.call) == bare(call) else known.other
+    return record.keys if bare(record.call) == bare(call) else record.other
 
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
-    """Return what a step asked for before the run was retried; empty if it did not."""
-    known = None if run.keys == run.generation else _find(reader, run.id, path)
-    return b"" if known is None else known.call
+    """Return the call that a step made before the retry; empty if there is no record."""
+    record = None if run.keys == run.generation else _find(reader, run.id, path)
+    return b"" if record is None else record.call
 
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
-    """Return the event that has answered a step before the run was retried; empty if none holds."""
+    """Return the event that settled a step before the retry; empty if it cannot be reused for ``call``."""
     if run.keys == run.generation:
         return b""
-    known = _find(reader, run.id, path)
-    return known.answer if known is not None and bare(known.call) == bare(call) else b""
+    record = _find(reader, run.id, path)
+    return record.answer if record is not None and bare(record.call) == bare(call) else b""
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
-    """Return the parts of a step that were settled before the run was retried: their events, by name."""
+    """Return the encoded events of a step's parts that were settled before the retry, by name."""
     if run.keys == run.generation:
         return {}
     prefix = _parts_prefix(run, path)
@@ -88,10 +91,10 @@ def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
 
 
 def events_of(reader: Reader, run: Run) -> list[bytes]:
-    """Return all events that `answer_of` and `parts_of` can give."""
+    """Return all events that `answer_of` and `parts_of` can return."""
     if run.keys == run.generation:
         return []
-    prefix = keyspace.again_key(run.id, "")
+    prefix = keyspace.dropped_step_key(run.id, "")
     found = (
         data if b"\0" in key[len(prefix) :] else ReusableStep(*unpack_record(data)).answer
         for key, data in reader.scan(prefix)
@@ -100,42 +103,42 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:
-    return keyspace.again_key(run.id, f"{path}\0")
+    return keyspace.dropped_step_key(run.id, f"{path}\0")
 
 
-def keep_parts(
-    step: CommandContext,
+def store_parts(
+    context: CommandContext,
     run: Run,
     old: Iterable[Event],
     kept: Iterable[Event],
     undone: Collection[str],
 ) -> None:
-    """Keep the parts of the steps that a retry does again, but not what led to a failure."""
+    """Store the parts of the steps that a retry repeats, except those that led to a failure."""
     for path in undone:
-        keyspace.clear(step.txn, _parts_prefix(run, path))
-    over = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
+        keyspace.clear(context.txn, _parts_prefix(run, path))
+    completed = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
     for event in old:
         match event:
-            case Remembered(path, part) if path not in over and path not in undone:
+            case Remembered(path, part) if path not in completed and path not in undone:
                 key = _parts_prefix(run, path) + part.encode()
-                step.txn.put(key, encode(event, floats=True))
+                context.txn.put(key, encode(event, floats=True))
             case AttemptFailed(path, _, failure) | ActivityEnded(path, _, False, failure):
                 if redo := parts_to_redo(failure):
                     prefix = _parts_prefix(run, path)
-                    for key in [key for key, _ in step.txn.scan(prefix)]:
+                    for key in [key for key, _ in context.txn.scan(prefix)]:
                         if is_inside(key[len(prefix) :].decode(), redo):
-                            step.txn.delete(key)
+                            context.txn.delete(key)
             case _:
                 pass
 
 
 def new_keys(reader: Reader, run: Run) -> bool:
     """Return whether the run was retried with new keys for all steps."""
-    return _find(reader, run.id, EVERY_OTHER) is not None
+    return _find(reader, run.id, DEFAULT_PATH) is not None
 
 
-def remember(
-    step: CommandContext,
+def record_dropped(
+    context: CommandContext,
     run: Run,
     dropped: Iterable[Event],
     undone: Collection[str],
@@ -143,44 +146,44 @@ def remember(
     *,
     renewed: bool,
 ) -> None:
-    """Keep what is known of the steps that a retry drops from the history of ``run``.
+    """Store a record for each step that a retry drops from the history of ``run``.
 
-    The steps in ``undone`` were taken back, so the run does them again; those in ``handled`` keep their
-    failures. If keys are ``renewed``, all steps that are attempted from then on have new ones.
+    Steps in ``undone`` were compensated, so the run repeats them. Steps in ``handled`` keep their failures. With
+    ``renewed``, all further attempts use new idempotency keys.
     """
-    following = run.generation + 1
+    next_generation = run.generation + 1
     for path in undone:
-        _put(step, run, f"{UNDO}{path}", ReusableStep(b"", 0, following))
+        _put(context, run, f"{UNDO}{path}", ReusableStep(b"", 0, next_generation))
     for event in dropped:
         match event:
             case ActivityEnded(path) if path.startswith(UNDO):
-                continue  # What it took back is done again, if it is; then it has a record already.
+                continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, call, ok):
-                holds = ok or path in handled
-                if path in undone or (renewed and not holds):
-                    known = ReusableStep(b"", 0, following)
+                is_reusable = ok or path in handled
+                if path in undone or (renewed and not is_reusable):
+                    record = ReusableStep(b"", 0, next_generation)
                 else:
-                    keys = keys_of(step.txn, run, path, call)
-                    answer = encode(event, floats=True) if holds else b""
-                    known = ReusableStep(call, keys, following, answer)
+                    keys = keys_of(context.txn, run, path, call)
+                    answer = encode(event, floats=True) if is_reusable else b""
+                    record = ReusableStep(call, keys, next_generation, answer)
             case ValueRecorded(path, kind):
-                known = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
+                record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
                 continue
-        _put(step, run, path, known)
+        _put(context, run, path, record)
 
 
-def renew_keys(step: CommandContext, run: Run, kept: Iterable[Event]) -> None:
-    """Give new keys to all steps that are attempted from now on.
+def renew_keys(context: CommandContext, run: Run, kept: Iterable[Event]) -> None:
+    """Assign new idempotency keys to all further attempts.
 
-    But what may have worked has to be asked for with its old one.
+    A step with an unknown outcome keeps its old key, since it may have taken effect.
     """
     for event in kept:
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
-            keys = keys_of(step.txn, run, event.path, event.call)
-            _put(step, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
-    _put(step, run, EVERY_OTHER, ReusableStep(b"", 0, run.generation + 1))
+            keys = keys_of(context.txn, run, event.path, event.call)
+            _put(context, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
+    _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.generation + 1))
 
 
-def _put(step: CommandContext, run: Run, path: str, known: ReusableStep) -> None:
-    step.txn.put(keyspace.again_key(run.id, path), pack_record(known))
+def _put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
+    context.txn.put(keyspace.dropped_step_key(run.id, path), pack_record(record))

@@ -1,11 +1,11 @@
-"""What of a history a retry keeps, and what is still open in a part of one. Pure functions of events.
+"""Decide where a retry cuts a history, and find the open steps of a prefix. Pure functions of events.
 
-The rule it keeps: what is kept is a history that the code could have had, so that it replays.
+The events that are kept must form a history that the code could have produced, so that it replays.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import bare, pack
 from raftoral.errors import UsageError
@@ -14,22 +14,21 @@ from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
     ActivityEnded,
-    AttemptClaimed,
-    AttemptFailed,
+    AttemptState,
     CallbackEnded,
     CallbackOpened,
     CancelRequested,
-    ChildAbandoned,
-    ChildEnded,
     ChildRequested,
+    ExternalClosed,
+    ExternalOpened,
+    ExternalResult,
+    ForwardProgress,
     Remembered,
     RunEnded,
-    SignalReceived,
+    StepEnd,
     StepSkipped,
-    TimerFired,
+    TimerCleared,
     TimerStarted,
-    UpdateAnswered,
-    ValueRecorded,
     sealed_in,
 )
 
@@ -39,15 +38,13 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
     from raftoral.values import Value
 
-Opening: TypeAlias = ChildRequested | CallbackOpened
-
 
 class Cut(NamedTuple):
-    """What a retry keeps of a history and what it does again, as positions in it.
+    """The positions in a history that a retry keeps, and those that it drops.
 
-    ``undone`` are the steps that were taken back. If the run only ``takes_back`` what it could not before,
-    everything is kept. Only a thorough retry knows the ``causes`` of the end, and the steps whose failures
-    were ``handled`` and so are not attempted again.
+    ``undone`` are the steps that were compensated. With ``takes_back``, the retry only repeats failed
+    compensations and keeps every event. Only a thorough retry sets ``causes`` (of the run's end) and ``handled``
+    (the steps whose failures the code handled, which are not attempted again).
     """
 
     kept: list[int]
@@ -58,62 +55,60 @@ class Cut(NamedTuple):
     handled: Collection[str] = ()
 
 
-def open_steps(events: Iterable[Event]) -> dict[str, Opening]:
-    """Return the children that are awaited and the callbacks that wait, by path."""
-    waiting: dict[str, Opening] = {}
+def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
+    """Return the events that opened the awaited children and pending callbacks, by path."""
+    waiting: dict[str, ExternalOpened] = {}
     for event in events:
-        match event:
-            case ChildRequested(path, detached=False) | CallbackOpened(path):
-                waiting[path] = event
-            case ChildEnded(path) | ChildAbandoned(path) | CallbackEnded(path):
-                waiting.pop(path, None)
-            case _:
-                pass
+        if isinstance(event, ExternalOpened):
+            if not (isinstance(event, ChildRequested) and event.detached):
+                waiting[event.path] = event
+        elif isinstance(event, ExternalClosed):
+            waiting.pop(event.path, None)
     return waiting
 
 
 def compensated(events: Iterable[Event]) -> dict[str, bool]:
-    """Return the steps whose compensations are over, by path, and whether they are taken back."""
-    over: dict[str, bool] = {}
+    """Map the path of each step whose compensation has ended to whether it succeeded or was skipped."""
+    ended: dict[str, bool] = {}
     for event in events:
         match event:
             case ActivityEnded(path, ok=ok) if path.startswith(UNDO) and not path.endswith(OUTCOME):
-                over[path.removeprefix(UNDO)] = ok
+                ended[path.removeprefix(UNDO)] = ok
             case StepSkipped(path):
-                over[path.removeprefix(UNDO)] = True
+                ended[path.removeprefix(UNDO)] = True
             case _:
                 pass
-    return over
+    return ended
 
 
 def has_open_timer(events: Iterable[Event]) -> bool:
-    """Return whether a step with a timer has not ended."""
+    """Return whether any step with a timer is still open."""
     waiting: set[str] = set()
     for event in events:
-        match event:
-            case TimerStarted(path):
-                waiting.add(path)
-            case TimerFired(path) | SignalReceived(path) | ActivityEnded(path):
-                waiting.discard(path)
-            case _:
-                pass
+        if isinstance(event, TimerStarted):
+            waiting.add(event.path)
+        elif isinstance(event, TimerCleared):
+            waiting.discard(event.path)
     return bool(waiting)
 
 
 def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
-    """Return what a retry of a run that ended and did not complete keeps of its history.
+    """Return the cut for retrying a run that ended without completing.
 
-    If it failed because a step did, everything from that failure on is done again, and so are the
-    earlier attempts of that step. If it was cancelled, everything from the asking on. If steps were taken
-    back because of that, everything from the first of them on. What arrived from other runs meanwhile is
-    kept. Compensations that failed are tried again before anything else is. `UsageError` if nothing of
-    that would change how the run ends. A ``thorough`` retry, as all are from format 3 on, goes back to the
-    first of all failures that led to the end (`raftoral.machines.retry.causes`).
+    - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
+      attempts.
+    - If the run was cancelled, it drops everything from the cancellation request on.
+    - If steps were compensated as a result, it drops everything from the first of those steps on.
+    - Results that arrived from outside for steps that remain open are kept.
+    - Failed compensations are retried before anything else.
+
+    A ``thorough`` retry, which all are from format 3 on, cuts at the first of all failures that led to the end
+    (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends.
     """
     last = events[-1]
-    assert isinstance(last, RunEnded), "a run that has ended has an end"
+    assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
     end = len(events) - 1
-    if _failure(last) == "CompensationFailed":
+    if _failure_name(last) == "CompensationFailed":
         if not all(compensated(events).values()):
             return Cut([*range(end)], [], takes_back=True)
         if has_unknown(last.value):
@@ -123,65 +118,66 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
             )
     if thorough:
         return _before_causes(events, last)
-    again, place = _where(events, last)
-    if place == end and last.status == "failed":
-        place = _unwound(events)
-    place = _before_undone(events, place)
-    return _cut_at(events, place, {again})
+    repeated, cut_at = _failed_step(events, last)
+    if cut_at == end and last.status == "failed":
+        cut_at = _start_of_compensations(events)
+    cut_at = _before_compensated(events, cut_at)
+    return _cut_at(events, cut_at, {repeated})
 
 
 def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
-    """Return the cut before everything that led to the end."""
+    """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
     undone = {path for path, ok in compensated(events).items() if ok}
     if last.status == "failed":
         failure = _packed(last.value)
-        blame = causes.of_failed(
-            events, undone, lambda value: _packed(value) == failure or _may_be(value, last.value)
+        blame = causes.blame_failure(
+            events,
+            undone,
+            lambda value: _packed(value) == failure or _matches_encrypted(value, last.value),
         )
-        place = min(blame.causes) if blame.causes else _unwound(events)
+        cut_at = min(blame.causes) if blame.causes else _start_of_compensations(events)
     else:
-        _, place = _where(events, last)
-        blame = causes.of_stopped(events, undone, place)
+        _, cut_at = _failed_step(events, last)
+        blame = causes.blame_stop(events, undone, cut_at)
     opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
-    again: set[str] = set()
+    repeated: set[str] = set()
     handled: set[str] = set()
     at, seen = end, -1
-    while seen != place:
-        seen = place = _before_undone(events, place)
-        while at > place:
+    while seen != cut_at:
+        seen = cut_at = _before_compensated(events, cut_at)
+        while at > cut_at:
             at -= 1
             if not causes.is_failure(event := events[at]):
                 continue
             if at in blame.handled:
                 handled.add(event.path)
             else:
-                again.add(event.path)
-                place = min(place, opened.get(event.path, place))  # Its token is used up.
-    return _cut_at(events, place, again)._replace(causes=blame.causes, handled=handled)
+                repeated.add(event.path)
+                cut_at = min(cut_at, opened.get(event.path, cut_at))  # Its token has been used.
+    return _cut_at(events, cut_at, repeated)._replace(causes=blame.causes, handled=handled)
 
 
-def _cut_at(events: Sequence[Event], place: int, again: set[str]) -> Cut:
-    """Return the cut at a place; the steps in ``again`` start with their first attempt."""
+def _cut_at(events: Sequence[Event], position: int, repeated: set[str]) -> Cut:
+    """Return the cut at ``position``. The steps in ``repeated`` restart from their first attempt."""
     end = len(events) - 1
-    undone = {path for path, ok in compensated(events[place:end]).items() if ok}
-    anew = again | undone
-    tries = (AttemptFailed, AttemptClaimed, TimerStarted)
+    undone = {path for path, ok in compensated(events[position:end]).items() if ok}
+    restarted = repeated | undone
     kept = [
-        position
-        for position, event in enumerate(events[:place])
-        if not (isinstance(event, tries) and event.path in anew)
-        and not isinstance(event, Remembered)  # `again.keep_parts` has those that are needed.
+        at
+        for at, event in enumerate(events[:position])
+        if not (isinstance(event, AttemptState) and event.path in restarted)
+        and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
     ]
-    waiting = open_steps(events[position] for position in kept).keys() - again
-    for position, event in enumerate(events[place:end], place):
-        if isinstance(event, ChildEnded | CallbackEnded) and event.path in waiting:
-            kept.append(position)
-    return Cut(kept, sorted({*range(place, end)} - {*kept}), undone)
+    waiting = open_steps(events[at] for at in kept).keys() - repeated
+    for at, event in enumerate(events[position:end], position):
+        if isinstance(event, ExternalResult) and event.path in waiting:
+            kept.append(at)
+    return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
 
 
 def has_unknown(failure: Value) -> bool:
-    """Return whether a `CompensationFailed` names a step that may or may not have been done."""
+    """Return whether a `CompensationFailed` names a step whose outcome is unknown."""
     match failure:
         case [_, _, {"steps": dict(steps)}, *_]:
             return any(isinstance(why, list) and why[:1] == [UNKNOWN] for why in steps.values())
@@ -189,87 +185,86 @@ def has_unknown(failure: Value) -> bool:
             return False
 
 
-def _failure(last: RunEnded) -> Value:
+def _failure_name(last: RunEnded) -> Value:
     return last.value[0] if last.status == "failed" and isinstance(last.value, list) else None
 
 
-def _ends(event: Event, steps: Collection[str]) -> bool:
+def _is_end_of(event: Event, steps: Collection[str]) -> bool:
     return isinstance(event, ActivityEnded) and event.path in steps
 
 
-def _before_undone(events: Sequence[Event], place: int) -> int:
-    """Return the last place up to ``place`` after which no earlier step is taken back."""
+def _before_compensated(events: Sequence[Event], cut_at: int) -> int:
+    """Move a cut back from ``cut_at`` until it drops no compensation of a step that it keeps."""
     done = {
         event.path: at
         for at, event in reversed([*enumerate(events)])
         if isinstance(event, ActivityEnded)
     }
     for at in range(len(events) - 1, -1, -1):
-        if at < place:
+        if at < cut_at:
             break
         for path, ok in compensated(events[at : at + 1]).items():
-            place = min(place, done.get(path, place)) if ok else place
-    return place
+            cut_at = min(cut_at, done.get(path, cut_at)) if ok else cut_at
+    return cut_at
 
 
-def _unwound(events: Sequence[Event]) -> int:
-    """Return where the compensations begin that came of the code's own failure; the end without any.
+def _start_of_compensations(events: Sequence[Event]) -> int:
+    """Return the position of the first compensation after the code's own failure; the end if there is none.
 
-    `UsageError` if the run did anything else after them: then their cause is unknown.
+    Raises `UsageError` if the run did anything else after its compensations, since their cause is then unknown.
     """
     end = len(events) - 1
     undone = compensated(events)
-    place = end
+    cut_at = end
     for position in reversed(range(end if undone else 0)):
         match events[position]:
             case ActivityEnded(path) | StepSkipped(path) if path.startswith(UNDO):
-                place = position
+                cut_at = position
             case ActivityEnded(path, ok=True) if path not in undone:
                 break
-            case (
-                TimerFired() | SignalReceived() | UpdateAnswered() | ValueRecorded() | ChildEnded()
-                | CallbackEnded()
-            ):  # fmt: skip
+            case event if isinstance(event, ForwardProgress):
                 break
             case _:
                 pass
-    if undone and place == end:
-        first = next((at for at, event in enumerate(events) if _ends(event, undone)), 1)
+    if undone and cut_at == end:
+        first = next((at for at, event in enumerate(events) if _is_end_of(event, undone)), 1)
         raise UsageError(
             f"the workflow itself ended this run, some time after it had taken back `{min(undone)}`, and "
             f"would end it so again. `raftoral fork --at {first}` begins another run from before that; "
             "the policy `retry_failed` starts this one anew"
         )
-    return place
+    return cut_at
 
 
-def _where(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
-    """Return the path of the step to do again, if it is one, and where in the history that is."""
+def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
+    """Return the path of the step to repeat (empty if none), and the position to cut at."""
     end = len(events) - 1
     if last.status != "failed":
-        asked = (place for place, event in enumerate(events) if isinstance(event, CancelRequested))
-        return "", next(asked, end)
+        cancellations = (
+            position for position, event in enumerate(events) if isinstance(event, CancelRequested)
+        )
+        return "", next(cancellations, end)
     failure = _packed(last.value)
-    for place in range(end - 1, -1, -1):
-        event = events[place]
-        if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
+    for position in range(end - 1, -1, -1):
+        event = events[position]
+        if not isinstance(event, StepEnd) or event.ok:
             continue
-        if _packed(event.value) != failure and not _may_be(event.value, last.value):
+        if _packed(event.value) != failure and not _matches_encrypted(event.value, last.value):
             continue
         if isinstance(event, CallbackEnded):
-            # Its token is used up, and its time may be over: it has to be opened again.
+            # Its token has been used and its deadline may have passed, so it must be opened again.
             opened = (
-                place
-                for place, other in enumerate(events)
+                position
+                for position, other in enumerate(events)
                 if isinstance(other, CallbackOpened) and other.path == event.path
             )
-            return event.path, next(opened, place)
-        return event.path, place
+            return event.path, next(opened, position)
+        return event.path, position
     return "", end
 
 
-def _may_be(failure: Value, end: Value) -> bool:
-    """Return whether a failure that a group wrote, and so is plain, has the name of a sealed ``end``."""
+def _matches_encrypted(failure: Value, end: Value) -> bool:
+    """Return whether an unencrypted failure, which a group wrote, has the same name as the encrypted ``end``."""
     if not (isinstance(failure, list) and isinstance(end, list)):
         return False
     return bool(sealed_in(end)) and not sealed_in(failure) and failure[0] == end[0]
