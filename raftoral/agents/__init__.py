@@ -1,9 +1,10 @@
-"""Durable agents of Pydantic AI: ``Agent(..., capabilities=[Durable()])``. The only pydantic-ai.
+"""Durable agents for Pydantic AI: ``Agent(..., capabilities=[Durable()])``.
 
-Owns the names of an agent's parts. In an activity, each answer of the model and each result of a tool is a
-part of the work (`raftoral.remember`). When the activity is attempted again, on any node, the agent runs from
-its beginning and gets all of them from the history. The agent is ordinary code: it can have any tools, streams
-and dependencies, and nothing else of it is stored. Needs ``pip install 'raftoral[pydantic-ai]'``.
+Inside an activity, each model response and each tool result is stored as a part (see `raftoral.remember`). When
+the activity is attempted again, on any node, the agent runs from the start and reads those parts from the
+history. Nothing else about the agent is stored, so it can use any tools, streams and dependencies.
+
+Requires ``pip install 'raftoral[pydantic-ai]'``. Only this package and the demo import Pydantic AI.
 """
 
 from __future__ import annotations
@@ -54,35 +55,36 @@ _REFUSALS: Final[dict[str, Callable[[str], Exception]]] = {
     "ModelRetry": ModelRetry,
     "ToolFailed": ToolFailed,
 }
-"""What a tool raises for the model to read. It is a result like any other."""
+"""The exceptions that a tool raises for the model to read. They are stored like results."""
 
 
 class Durable(AbstractCapability[Any]):
-    """Keeps the model's answers and the results of tools, from one attempt of an activity to the next.
+    """Preserves model responses and tool results across the attempts of an activity.
 
-    Outside an activity it does nothing. Give each agent a ``name``: its parts are found by that and by a digest
-    of all that decides the response: prompt, history, ``deps``, instructions, model, settings and tools. So an
-    attempt in which one of them differs, such as a prompt with the time of day in it, asks anew; get what changes
-    from a part, or from the workflow. An answer can have 256 KiB. When the last answer was useless
-    (`UnexpectedModelBehavior`), the next attempt asks for it again; so it does for one that a hook of another
-    capability rejects.
+    Outside an activity it does nothing. Give each agent a ``name``. Stored parts are looked up by that name and
+    by a digest of everything that determines the response: prompt, history, ``deps``, instructions, model,
+    settings and tools. If any of these differs in a later attempt, such as a prompt that contains the time of
+    day, the model is called again, so take changing values from a part or from the workflow.
+
+    A response is limited to 256 KiB. If the last response was unusable (`UnexpectedModelBehavior`), or a hook of
+    another capability rejected it, the next attempt requests it again.
     """
 
     _request = ""
-    """The name of the last request of this run."""
+    """The part name of the last model request in this agent run."""
 
     _run: tuple[ActivityContext, str, str]
-    """Where this run was started, the agent's name, and the digest of the run's arguments."""
+    """The context in which this agent run started, the agent's name, and the digest of the run's arguments."""
 
     _parts: ActivityContext | None = None
-    """Where requests and tool results are stored. It is named at the first one: only then are the instructions known."""
+    """The context that stores requests and tool results. Set on first use, when the instructions are known."""
 
     async def for_run(self, ctx: RunContext[Any]) -> Durable:
-        """Return the capability of one run of the agent."""
+        """Return a copy of the capability for one agent run."""
         return copy(self)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
-        """Run the agent; its parts have the name of the run."""
+        """Run the agent, prefixing its parts with the name of this agent run."""
         if attempt_context.get(None) is None:
             return await handler()
         agent = None if ctx.agent is None else ctx.agent.name
@@ -112,7 +114,7 @@ class Durable(AbstractCapability[Any]):
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: Any, handler: Any
     ) -> ModelResponse:
-        """Ask the model once for each step of the run."""
+        """Call the model once for each step of the agent run, or return the stored response."""
         if attempt_context.get(None) is None:
             answer: ModelResponse = await handler(request_context)
             return answer
@@ -124,7 +126,7 @@ class Durable(AbstractCapability[Any]):
             asked = True
             with metering.measured(ctx.usage) as spent:
                 response = await handler(request_context)
-            # The agent counts what a stored response says of itself, but not rejected responses or compactions.
+            # The agent counts a stored response's own usage, but not that of rejected responses or compactions.
             own = [each.usage for each in (response, *(response.failed_attempts or ()))]
             more = metering.stored(spent, *filter(None, own))
             return [_ANSWER.dump_json(response, exclude_none=True), more]
@@ -138,7 +140,7 @@ class Durable(AbstractCapability[Any]):
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any
     ) -> Any:
-        """Use a tool once for each call that the model makes."""
+        """Execute a tool once for each call by the model, or return the stored result."""
         if attempt_context.get(None) is None:
             return await handler(args)
 
@@ -151,7 +153,7 @@ class Durable(AbstractCapability[Any]):
                 outcome = await _outcome(handler, args)
             return [*outcome, metering.stored(spent), _enqueued(ctx, call)]
 
-        # Inside the request: an answer that is forgotten takes the results of its tools with it.
+        # Nested in the request, so that forgetting a response also forgets the results of its tools.
         request = self._request or f"request-{ctx.run_step}"
         part = f"{request}/{call.tool_name}-{digest(call.tool_call_id, call.args)}"
         kind, result, spent, enqueued = await self._remember(part, use)
@@ -166,11 +168,11 @@ class Durable(AbstractCapability[Any]):
 
 
 async def _outcome(handler: Any, args: Any) -> tuple[str, str | bytes]:
-    """Call a tool; return the kind of its result or refusal, and that as it is stored."""
+    """Call a tool. Return the kind of its result or refusal, and its stored form."""
     try:
         result = await handler(args)
     except Exception as error:
-        # The agent has put what the tool raised into an error of its own.
+        # The agent wraps the tool's exception in one of its own.
         refusal = error if isinstance(error, ModelRetry | ToolFailed) else error.__cause__
         if not isinstance(refusal, ModelRetry | ToolFailed):
             raise
@@ -180,7 +182,7 @@ async def _outcome(handler: Any, args: Any) -> tuple[str, str | bytes]:
 
 
 def _enqueued(ctx: RunContext[Any], call: ToolCallPart) -> list[list[Any]]:
-    """Return the messages that a call of a tool has added to the conversation by ``ctx.enqueue``."""
+    """Return the messages that a tool call added to the conversation with ``ctx.enqueue``."""
     return [
         [ModelMessagesTypeAdapter.dump_json(each.messages), each.priority, each.placement]
         for each in ctx.pending_messages or ()
@@ -189,7 +191,7 @@ def _enqueued(ctx: RunContext[Any], call: ToolCallPart) -> list[list[Any]]:
 
 
 def _question(request: ModelRequestContext) -> str:
-    """Return the digest of what a model is asked."""
+    """Return the digest of a model request."""
     asked = request.model_request_parameters
     tools = [*asked.function_tools, *asked.output_tools]
     return digest(
@@ -208,7 +210,7 @@ def _question(request: ModelRequestContext) -> str:
 
 @contextmanager
 def _named(around: ActivityContext, agent: str, question: str) -> Iterator[None]:
-    """Name the parts that an agent's hooks remember in one run; the second run of a name is ``name#2``."""
+    """Prefix the parts that an agent's hooks remember in one run. A second run with a name uses ``name#2``."""
     memory, full = around.memory, around.inside(f"{agent}-{question}").part
     if full in memory.under_way:
         raise UsageError(

@@ -1,7 +1,8 @@
-"""Digests of what decides an agent's response, the same in every process.
+"""Computes digests of the inputs that determine an agent's response. They are equal in every process.
 
-A stored response is found by its digest. Too little in it reuses a response for another question; too much
-only repeats a request. So objects are read as deeply as their contents are likely to be stable.
+Stored responses are looked up by digest. If a digest covers too little, a response is reused for a different
+request; if it covers too much, a request is merely repeated. So objects are read as deeply as their contents are
+likely to be stable.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from raftoral.replay.frames import is_library
 _SCALARS: Final = (type(None), str, Number, date, time, timedelta, PurePath, Enum, range)
 
 _IDENTITY: Final = ("auth", "base_url", "headers", "params")
-"""The attributes that say on whose behalf an HTTP client calls."""
+"""The attributes that identify on whose behalf an HTTP client makes requests."""
 
 _INCIDENTAL: Final = frozenset({"metadata", "retry", "timestamp", "tool_call_id", "ui_visibility"})
 """The fields of a message's parts that are bookkeeping, or differ between two runs of one conversation."""
 
 
 def digest(*values: object) -> str:
-    """Return 16 bytes of digest as 22 characters."""
+    """Return a 16-byte digest of the values, encoded as 22 characters."""
     return urlsafe_b64encode(_Reader().read(values)).decode().rstrip("=")
 
 
@@ -57,7 +58,7 @@ def _essential(item: Any) -> dict[str, object]:
 
 
 class _Reader:
-    """Reads each object once, so that cycles end and shared objects cost no more than their size."""
+    """Digests each object only once, so that cycles terminate and shared objects are not read repeatedly."""
 
     def __init__(self) -> None:
         self._seen: dict[int, tuple[object, bytes]] = {}
@@ -66,7 +67,9 @@ class _Reader:
         if id(value) not in self._seen:
             self._seen[id(value)] = value, b"cycle"
             digest = blake2b(type(value).__name__.encode() + b"\0", digest_size=16)
-            with suppress(Exception):  # What refuses to be read counts by its class alone.
+            with suppress(
+                Exception
+            ):  # An object that cannot be read is identified by its class alone.
                 digest.update(self._contents(value))
             self._seen[id(value)] = value, digest.digest()
         return self._seen[id(value)][1]
@@ -91,7 +94,7 @@ def _is_scalar(value: object) -> bool:
 
 
 def _state(value: Any) -> object:
-    """Return what identifies an object that is neither a scalar nor a container."""
+    """Return the state that identifies an object that is neither a scalar nor a container."""
     if isinstance(value, type | ModuleType):
         return value.__name__
     if isinstance(value, partial):
@@ -109,7 +112,7 @@ def _state(value: Any) -> object:
 
 
 def _library_state(value: Any, attributes: dict[str, Any]) -> object:
-    """Return the stable part of a client, a pool, a row or the like, whose private state changes with use."""
+    """Return the stable state of a library object, such as a client or a row, whose private state changes."""
     if value.__class__ is not type(value):  # A lazy proxy, such as Django's ``request.user``.
         return getattr(value, "_wrapped", None) or getattr(value, "__wrapped__", None)
     if callable(reveal := getattr(value, "get_secret_value", None)):
@@ -124,10 +127,10 @@ def _library_state(value: Any, attributes: dict[str, Any]) -> object:
     if name.endswith("Auth"):
         return attributes
     if type(value).__module__.startswith("sqlalchemy."):
-        return None  # Sessions and the states of rows are numbered.
+        return None  # Sessions and row states contain serial numbers.
     public = {key: each for key, each in attributes.items() if key[:1] != "_" and _is_scalar(each)}
     for key in _IDENTITY if name.endswith(("Client", "Session")) else ():
-        with suppress(Exception):  # It has none, or its property raises.
+        with suppress(Exception):  # The attribute is missing, or its property raises.
             each = getattr(value, key)
             public[key] = None if isinstance(each, MethodType) else each
     return public
@@ -138,7 +141,7 @@ def _captured(function: FunctionType) -> list[object]:
     for cell in function.__closure__ or ():
         try:
             values.append(cell.cell_contents)
-        except ValueError:  # not assigned yet
+        except ValueError:  # Not assigned yet.
             values.append(None)
     return values
 

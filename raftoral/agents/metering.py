@@ -1,8 +1,8 @@
-"""What one model request or tool call adds to the usage of an agent's run.
+"""Measures the usage that one model request or tool call adds to an agent run.
 
-Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so a difference
-between two readings cannot say whose an increment was. While a call is measured, the object therefore has
-a subclass that reports each increment to the meters in the context of the task that makes it.
+Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so the difference between
+two readings cannot be attributed to one call. While a call is measured, the object's class is therefore swapped
+for a subclass that reports each increment to the meters of the current task.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Counts: TypeAlias = "dict[str, Any]"
 _DETAIL: Final = "details."
 _meters: ContextVar[tuple[tuple[object, Counts], ...]] = ContextVar("meters", default=())
 _measuring: Final[Counter[int]] = Counter()
-"""How many calls are being measured, by the ``id`` of their usage."""
+"""The number of calls being measured, keyed by the ``id`` of their usage object."""
 
 
 def counts(usage: Any) -> Counts:
@@ -50,7 +50,7 @@ def measured(usage: Any) -> Iterator[Counts]:
 
 
 def stored(spent: Counts, *without: Any) -> dict[str, int | str]:
-    """Return counters as they are stored, less those of the usages ``without``."""
+    """Return the counters in stored form, after subtracting the usages in ``without``."""
     left = dict(spent)
     for usage in without:
         for name, number in counts(usage).items():

@@ -1,1 +1,1 @@
-"""Talks to a node over HTTP from another process; the only httpx and aiohttp."""
+"""The HTTP client for processes that are not nodes. No other package imports httpx or aiohttp."""

@@ -1,4 +1,4 @@
-"""The wire of `AsyncClient` and of worker processes: aiohttp, at a tenth of the CPU time of httpx on asyncio."""
+"""The aiohttp `Wire` for `AsyncClient` and worker processes. On asyncio it uses a tenth of httpx's CPU time."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ if TYPE_CHECKING:
     from raftoral.client.wire import Address, Request, Response
 
 KEEP_ALIVE_S: Final = 5.0
-"""How long an idle connection is kept: less than proxies keep theirs."""
+"""How long an idle connection is kept. This is shorter than the timeouts of proxies."""
 _BUFFERED_BYTES: Final = 16 * 1024
-"""So large a request is written without waiting for the other side."""
+"""Requests up to this size are written without waiting for the server to read them."""
 
 
 class AiohttpWire:
-    """Sends on the event loop of its caller."""
+    """Sends requests on the caller's event loop."""
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sessions: dict[Address, tuple[aiohttp.ClientSession, URL, AsyncGenerator[None]]] = {}
 
     async def send(self, to: Address, request: Request) -> Response:
-        """Return the beginning of a response."""
+        """Send a request, and return the response once its headers have arrived."""
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._loop, self._sessions = loop, {}  # A session belongs to one loop.
         if to not in self._sessions:
@@ -58,7 +58,7 @@ class AiohttpWire:
         return _Response(response)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep without blocking the loop."""
         await asyncio.sleep(seconds)
 
     async def close(self) -> None:
@@ -88,7 +88,7 @@ class _Response:
 
 
 def _session(to: Address) -> aiohttp.ClientSession:
-    """Return a session without a limit of connections: any number of runs can be waited for at once."""
+    """Create a session without a connection limit, so that any number of runs can be awaited concurrently."""
     connector: aiohttp.BaseConnector
     if to.path is not None:
         connector = aiohttp.UnixConnector(to.path, limit=0, keepalive_timeout=KEEP_ALIVE_S)
@@ -106,12 +106,12 @@ def _session(to: Address) -> aiohttp.ClientSession:
 
 @cache
 def _public_authorities() -> SSLContext:
-    """Return the authorities that the blocking client trusts."""
+    """Return an SSL context with the certificate authorities that the blocking client trusts."""
     return httpx.create_ssl_context(trust_env=False)
 
 
 async def _closing(session: aiohttp.ClientSession) -> AsyncGenerator[None]:
-    """Close a session at the end. asyncio ends such a generator when it is dropped, or before its loop closes."""
+    """Close the session on finalization: when this generator is dropped, or before its loop closes."""
     try:
         yield
     finally:

@@ -1,6 +1,6 @@
-"""`AsyncClient` and `Client`: a cluster for processes that are not nodes, with the methods of `Node`.
+"""`AsyncClient` and `Client`, which offer the methods of `Node` to processes that are not nodes.
 
-The methods are those of `raftoral.runtime.facade`; this only says where they are answered.
+The methods are defined in `raftoral.runtime.facade`. This module only sends them over HTTP.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FIRST_WAIT_S: Final = 5.0
-"""How long the request that starts a run waits for its result. Its audit line is written at its end."""
+"""How long a start request waits for the run's result. Its audit line is written only when it returns."""
 
 
 class _Remote(Calls):
-    """The methods of a node, sent by HTTP."""
+    """The methods of a node, sent over HTTP."""
 
     def __init__(self, http: Connection) -> None:
         self.http = http
@@ -57,11 +57,11 @@ class _Remote(Calls):
         return HttpTransport(self.http)
 
     async def _result(self, op: runs.Start, timeout: float | None) -> Any:
-        """One request starts the run and waits for it. A long run, or a node of release 0.3, needs more."""
+        """Start a run and wait for it in one request. A long run, or a node of release 0.3, needs further requests."""
         began, op = time.monotonic(), op.with_ids(self._unique)
         wait_ms = math.ceil(1000 * min(seconds(timeout), FIRST_WAIT_S))
         view = await self._transport.response(op.replace(result_ms=wait_ms), wait_ms / 1000)
-        # Any other state may be that of an outdated copy, if the node has not waited.
+        # Any other state may come from a stale replica, if the node did not wait.
         if view.status != "completed" or view.reason:
             left = None if timeout is None else timeout - (time.monotonic() - began)
             view = await self.wait(view.id, left, or_parked=True)
@@ -74,20 +74,20 @@ class _Remote(Calls):
 
 
 class AsyncClient(_Remote):
-    """A cluster for processes that are not nodes: ``async with AsyncClient("http://...") as client: ...``.
+    """A client for processes that are not nodes: ``async with AsyncClient("http://...") as client: ...``.
 
-    Has the methods of `Node`, with the same types and errors. It does not compare the code of a workflow with
-    what is deployed.
+    It has the methods of `Node`, with the same types and errors. It does not compare a workflow's code with the
+    deployed code.
 
-    - ``url``: a node's HTTP API, ``unix:PATH`` for one on this machine, or a list of nodes of one cluster:
-      the client tries the next one if a node does not respond or cannot serve.
-    - ``token``: from `raftoral tokens create`; by default ``RAFTORAL_TOKEN``. A Unix socket needs none.
-    - ``tls``: a folder with the ``ca.crt`` to trust, and perhaps a certificate from `raftoral certs client`; by
-      default ``RAFTORAL_CLIENT_TLS``, else the usual public authorities.
-    - ``timeout``: the longest time for one response in seconds, without the time that a run takes.
-    - ``patience``: for so many seconds a request is repeated while no node can serve, as during an election or
-      a restart. If no node has ever responded, `Unavailable` is raised at once.
-    - ``transport``: a transport of httpx that sends the requests, for tests.
+    - ``url``: a node's HTTP API, ``unix:PATH`` for a node on this machine, or a list of nodes of one cluster. The
+      client tries the next node if one does not respond or is unavailable.
+    - ``token``: a token from `raftoral tokens create`. Defaults to ``RAFTORAL_TOKEN``. A Unix socket needs none.
+    - ``tls``: a folder with the ``ca.crt`` to trust, and optionally a certificate from `raftoral certs client`.
+      Defaults to ``RAFTORAL_CLIENT_TLS``, or else the usual public certificate authorities.
+    - ``timeout``: the timeout for one response, in seconds. Time spent waiting for a run does not count.
+    - ``patience``: how many seconds to keep retrying a request while no node is available, for example during an
+      election or a restart. If no node has ever responded, `Unavailable` is raised immediately.
+    - ``transport``: an httpx transport that sends the requests, for tests.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class AsyncClient(_Remote):
         tls: str | Path | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
-        from raftoral.client.aio import AiohttpWire  # Late: commands do without it.
+        from raftoral.client.aio import AiohttpWire  # Imported late: the CLI does not need it.
 
         nodes = _secured(_addresses(url), tls)
         wire = AiohttpWire() if transport is None else TransportWire(transport)
@@ -108,7 +108,7 @@ class AsyncClient(_Remote):
 
     @property
     def url(self) -> str:
-        """The URL of the node that is called."""
+        """The URL of the node currently in use."""
         return self.http.url
 
     async def close(self) -> None:
@@ -130,7 +130,7 @@ class AsyncClient(_Remote):
 class Client(BlockingCalls):
     """`AsyncClient` for applications without an event loop: ``with Client("http://...") as client: ...``.
 
-    Any thread may call the methods, which block.
+    The methods block, and may be called from any thread.
     """
 
     __doc__ = with_arguments(__doc__, AsyncClient)
@@ -156,7 +156,7 @@ class Client(BlockingCalls):
 
     @property
     def url(self) -> str:
-        """The URL of the node that is called."""
+        """The URL of the node currently in use."""
         return self.node.http.url
 
     def close(self) -> None:
@@ -182,9 +182,9 @@ def _addresses(url: str | Sequence[str]) -> list[Address]:
     return nodes
 
 
-# ------------------------------------------------------------------ what the command line asks beyond that
+# ------------------------------------------------------------------ extra calls for the command line
 def changes(client: Client, run_id: str, timeout: float | None) -> Iterator[RunView]:
-    """Yield a run now, and at each change, until it has ended or ``timeout`` seconds are over."""
+    """Yield a run's current state and then each change, until the run ends or ``timeout`` seconds have passed."""
     op = runs.Watch(run_id, None if timeout is None else int(timeout * 1000))
     return each(HttpTransport(client.node.http).stream(op))
 
@@ -198,13 +198,13 @@ def history_json(
 
 
 def history_of(body: dict[str, Any]) -> HistoryView:
-    """Return the JSON of a history as a view, with the canonical bytes of its events."""
+    """Convert a history's JSON to a view, with the canonical bytes of its events."""
     response = from_plain(body, responses.History)
     return runs.History(response.run_id).result_of(response)
 
 
 def follow_json(client: Client, run_id: str) -> Iterator[dict[str, Any]]:
-    """Yield the events of a run in the same form as they come, until the run has ended."""
+    """Yield a run's events as they occur, in the format of `history_json`, until the run ends."""
     return each(HttpTransport(client.node.http).bodies_of(runs.Follow(run_id), exact=False))
 
 

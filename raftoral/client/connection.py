@@ -1,8 +1,8 @@
-"""The HTTP API of some nodes as requests and answers; it raises what the node raised.
+"""Sends requests to the HTTP API of a cluster's nodes, and raises the errors that they return.
 
-Owns which node is asked, how long a request is repeated, and the message if no node answers. Each
-request carries an id of its own or sets a state, so that repeating it is safe, on any node. Values cross as
-the bytes of `raftoral.codec`, because JSON has no money, no instants and no bytes.
+This module chooses the node, retries failed requests, and reports unreachable nodes. Every request either carries
+a unique id or sets a state, so it can safely be retried on any node. Values are encoded with `raftoral.codec`,
+because JSON cannot represent money, timestamps or bytes.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ if TYPE_CHECKING:
 
 _PAUSE_SECONDS: Final = 0.2
 _SILENCE_SECONDS: Final = 45.0
-"""How long a stream may say nothing: three times as long as a node does."""
+"""The read timeout of a stream: three times the interval of a node's keep-alive messages."""
 _SERVED_SECONDS: Final = 1.0
-"""A stream that lived for so long was served, so what ends it is a new failure."""
+"""A stream that lasted this long was working, so its failure starts a new retry period."""
 _BODY_BYTES_MAX: Final = 1024 * 1024
 _GATEWAY_STATUSES: Final = (502, 503, 504)
-"""What a proxy responds with when it cannot reach the node."""
+"""The statuses that a proxy returns when it cannot reach the node."""
 
 
 class Event(NamedTuple):
@@ -59,7 +59,7 @@ class Event(NamedTuple):
 
 
 class Connection:
-    """See `raftoral.client.clients.AsyncClient` for the arguments."""
+    """A connection to a cluster, with failover. See `raftoral.client.clients.AsyncClient` for the arguments."""
 
     def __init__(
         self, nodes: Sequence[Address], wire: Wire, timeout: float, patience: float, token: str = ""
@@ -69,22 +69,22 @@ class Connection:
         self._wire = wire
         self._timeout = timeout
         self.patience = patience
-        """For so many seconds a request is repeated while no node can serve."""
+        """How many seconds to keep retrying a request while no node is available."""
         self._at = 0
-        """Which of them is asked: the same one as long as it answers."""
+        """The index of the current node. It changes only when that node fails."""
         self._has_answered = False
-        """Whether there was a node, so that it is worth waiting for one."""
+        """Whether any node has ever responded, which makes it worth waiting for one."""
 
     @property
     def url(self) -> str:
-        """The URL of the node that is asked."""
+        """The URL of the current node."""
         return self._nodes[self._at].url
 
     async def close(self) -> None:
         """Close the connections."""
         await self._wire.close()
 
-    # -------------------------------------------------------------- one answer
+    # -------------------------------------------------------------- single responses
     async def request(
         self,
         method: str,
@@ -96,9 +96,9 @@ class Connection:
         exact: bool = True,
         headers: Mapping[str, str] | None = None,
     ) -> dict[str, Any]:
-        """Send a request until one node answers or patience ends.
+        """Send a request, retrying until a node responds or ``patience`` runs out.
 
-        ``extra_s`` is how much longer than others it may take; without ``exact`` the response is plain JSON.
+        ``extra_s`` is added to the read timeout. Without ``exact``, the response is plain JSON.
         """
         data = None if body is None else pack_message(body, _BODY_BYTES_MAX)
         silence = self._timeout + extra_s
@@ -118,7 +118,7 @@ class Connection:
             except InvalidInput as error:
                 if NO_TAGS not in str(error) or data is None or not is_tagged(data) or is_plain:
                     raise
-                # The cluster has not finished its upgrade, and takes values as release 0.3 sends them.
+                # The cluster has not finished its upgrade, and expects values in the form of release 0.3.
                 data, is_plain = pack_message(EARLIER_VALUES.data(body), _BODY_BYTES_MAX), True
 
     async def _exchange(
@@ -144,7 +144,7 @@ class Connection:
             response = await self._wire.send(node, request)
         except WireError as error:
             if error.kind == "broken" and silence > self._timeout:
-                self._has_answered = True  # A node was there, and stopped during a long poll.
+                self._has_answered = True  # A node was running, and stopped during a long poll.
             raise _problem(node, error) from None
         if response.status not in _GATEWAY_STATUSES:
             self._has_answered = True
@@ -154,7 +154,7 @@ class Connection:
         try:
             data = await response.read()
             exact = response.media_type == MEDIA_TYPE
-            # A node writes decimals as strings, so a number with a point is a float.
+            # Nodes write decimals as strings, so a number with a decimal point is a float.
             answer = unpack_message(data) if exact else json.loads(data)
         except WireError as error:
             raise _problem(node, error) from None
@@ -173,11 +173,12 @@ class Connection:
         raise _foreign(node, response.status)
 
     async def _go_on(self, node: Address, error: Unavailable, tries: _Tries) -> None:
-        """Turn to the next node, after a pause if none is there; raise ``error`` if that cannot help.
+        """Switch to the next node before a retry. Raises ``error`` if retrying cannot help.
 
-        A cluster that was never there is not waited for: the URL is wrong, or no node was started.
+        The retry is delayed unless the node was unreachable and others remain to be tried. If no node has ever
+        responded, each is tried only once: the URL is wrong, or no node was started.
         """
-        if self._nodes[self._at] is node:  # Another thread or task may have turned already.
+        if self._nodes[self._at] is node:  # Another thread or task may have switched already.
             self._at = (self._at + 1) % len(self._nodes)
         if isinstance(error, NotThere):
             tries.silent += 1
@@ -190,13 +191,14 @@ class Connection:
             raise error from None
         await self._wire.sleep(_PAUSE_SECONDS)
 
-    # -------------------------------------------------------------- many answers
+    # -------------------------------------------------------------- streams
     async def stream(
         self, path: str, query: dict[str, Any] | None = None, *, exact: bool = True
     ) -> AsyncGenerator[dict[str, Any]]:
-        """Yield the bodies of a stream's events until it ends; it goes on where it was broken off.
+        """Yield the bodies of a stream's events until it ends.
 
-        The nodes are asked again for as long as patience lasts; behind the last event that had an id.
+        If the connection breaks, reconnect for up to ``patience`` seconds, and resume after the last event with
+        an id.
         """
         resume: dict[str, str] = {}
         tries = _Tries(self.patience)
@@ -231,7 +233,7 @@ class Connection:
             await self._go_on(node, failure, tries)
 
     async def download(self, path: str) -> AsyncGenerator[bytes]:
-        """Yield the bytes of the backup that a POST responds with; `Unavailable` if it breaks off."""
+        """Yield the bytes of the backup that a POST returns. Raises `Unavailable` if it is truncated."""
         from raftoral.storage.backup import END_BYTES, is_end
 
         node, tail = self._nodes[self._at], b""
@@ -242,7 +244,7 @@ class Connection:
             async for part in response.parts():
                 tail = (tail + part[-END_BYTES:])[-END_BYTES:]
                 yield part
-            if not is_end(tail):  # A proxy that uses HTTP/1.0 upstream cannot see a cut itself.
+            if not is_end(tail):  # A proxy that uses HTTP/1.0 upstream cannot detect truncation.
                 raise Unavailable(f"the node at {node.url} broke off before the end of the backup")
         except WireError as error:
             raise _problem(node, error) from None
@@ -251,14 +253,14 @@ class Connection:
 
 
 class NotThere(Unavailable):
-    """The node is not there, so another one is asked at once."""
+    """The node is unreachable, so the next one is tried immediately."""
 
 
 class _Tries:
-    """How often nodes were silent for one request, and when to give up.
+    """The retry state of one request: the number of tries that reached no node, and the deadline.
 
-    Patience begins with the first failure: a request may take long before that, for example one that waits
-    for a run.
+    The deadline counts from the first failure, because a request may legitimately take long before that, for
+    example while it waits for a run.
     """
 
     def __init__(self, patience: float) -> None:
@@ -307,7 +309,7 @@ def _problem(node: Address, error: WireError) -> Unavailable:
 
 
 def _foreign(node: Address, status: int) -> RaftoralError:
-    """Return the error for a response that no node wrote: it comes from a proxy or another server."""
+    """Return the error for a response from a proxy or another server that is not a node."""
     said = " ".join([f"HTTP {status}", *(each.phrase for each in HTTPStatus if each == status)])
     if status in _GATEWAY_STATUSES:
         return NotThere(f"the proxy at {node.url} cannot reach a node ({said})")

@@ -1,4 +1,4 @@
-"""An error that a node responded with, as the same class that the node raised."""
+"""Converts a node's error response to the exception class that the node raised."""
 
 from raftoral.errors import from_fields as error_of
 

@@ -1,4 +1,4 @@
-"""The deprecated client of commit a8fbda7, as an adapter of `raftoral.Client`."""
+"""The deprecated HTTP client of commit a8fbda7, implemented on top of `raftoral.Client`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends operations to a node by HTTP. Their declarations say how; nothing here knows a single one."""
+"""Sends operations to a node over HTTP, using only their declarations. No operation has special handling."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class HttpTransport:
         self._headers = headers or {}
 
     async def call(self, op: Operation[R]) -> R:
-        """Return the result. An operation with a ``timeout`` is polled until its response is final."""
+        """Execute an operation and return its result. One with a ``timeout`` is polled until its response is final."""
         if (sent := await op.repeatable(self.call)) is None:
             return cast("R", None)
         if not (timeout := getattr(op, "timeout", 0)):
@@ -43,7 +43,7 @@ class HttpTransport:
                 return op.result_of(response)
 
     async def response(self, op: Call, extra_s: float) -> Any:
-        """Send one request, which may take ``extra_s`` longer than others, and return its response."""
+        """Send one request, with ``extra_s`` added to its timeout, and return its typed response."""
         body = await self.body_of(op, extra_s)
         return body["text"] if op.spec.response is str else from_plain(body, op.spec.response)
 
@@ -61,7 +61,7 @@ class HttpTransport:
         )
 
     async def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
-        """Yield the results."""
+        """Yield the results of a streaming operation."""
         async with aclosing(self.bodies_of(op, exact=op.exact)) as bodies:
 
             async def read() -> AsyncGenerator[Any]:
@@ -72,7 +72,7 @@ class HttpTransport:
                 yield item
 
     def bodies_of(self, op: Stream[Any], *, exact: bool) -> AsyncGenerator[Any]:
-        """Yield the events of a stream as plain values, or the parts of a file."""
+        """Yield the events of a stream as plain values, or the chunks of a file."""
         request = op.to_request()
         if op.spec.response is bytes:
             return self.http.download(_path(op, request.path))

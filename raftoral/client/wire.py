@@ -1,7 +1,8 @@
-"""How a client sends requests: on an event loop (`raftoral.client.aio`), or in the thread of a caller that blocks.
+"""The low-level HTTP layer of the clients: the `Wire` protocol and its httpx implementations.
 
-Owns the open connections, which are used again. All kinds have the same methods, so that all above is
-written once: those of `BlockingWire` never wait for a loop (see `finished`).
+A wire holds the connection pool. All wires have the same async methods, so the layers above are written only
+once. The methods of `BlockingWire` block instead of suspending, and need no event loop; see `finished`. The
+aiohttp wire is in `raftoral.client.aio`.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ T = TypeVar("T")
 
 DEFAULT_URL: Final = "http://127.0.0.1:7480"
 
-# As many runs can be waited for at once as the node takes connections.
+# No connection limit: only the node limits how many runs can be awaited concurrently.
 _LIMITS: Final = httpx.Limits(max_connections=None, max_keepalive_connections=20)
 
 
 class Address(NamedTuple):
-    """Where a node is: its ``url`` as it was given, the start of all URLs, the path of its socket, whom to trust."""
+    """A node's address: its ``url`` for display, the ``base`` of request URLs, its socket and its TLS context."""
 
     url: str
     base: str
@@ -38,7 +39,7 @@ class Address(NamedTuple):
 
 
 def address_of(url: str) -> Address:
-    """Return the address of a node; `UsageError` if ``url`` cannot be one."""
+    """Parse the URL of a node. Raises `UsageError` if it is invalid."""
     if url.startswith(UNIX) and (path := url.removeprefix(UNIX)):
         require_unix("a Unix socket")
         return Address(url, "http://localhost", path)
@@ -55,7 +56,10 @@ def address_of(url: str) -> Address:
 
 
 class Request(NamedTuple):
-    """``target`` is the encoded path and query. Connecting may take ``timeout`` seconds, each read ``silence``."""
+    """An HTTP request. ``target`` is the encoded path and query.
+
+    ``timeout`` is the connect timeout and ``silence`` the read timeout, both in seconds.
+    """
 
     method: str
     target: str
@@ -66,7 +70,7 @@ class Request(NamedTuple):
 
 
 class WireError(Exception):
-    """A request got no whole response. Its cause is the error of the HTTP library."""
+    """A request received no complete response. The cause is the HTTP library's error."""
 
     def __init__(self, kind: Literal["connect", "timeout", "broken"], error: Exception) -> None:
         super().__init__(str(error))
@@ -74,33 +78,33 @@ class WireError(Exception):
 
 
 class Response(Protocol):
-    """A response whose head has arrived."""
+    """A response whose headers have arrived."""
 
     status: int
     media_type: str
 
     async def read(self) -> bytes:
-        """Return the body."""
+        """Read and return the whole body."""
         ...
 
     def parts(self) -> AsyncIterator[bytes]:
-        """Yield the bytes of the body as they come."""
+        """Yield the body in chunks as they arrive."""
         ...
 
     async def end(self) -> None:
-        """Read no more."""
+        """Close the response."""
         ...
 
 
 class Wire(Protocol):
-    """What a `Connection` needs."""
+    """The HTTP library interface that a `Connection` uses."""
 
     async def send(self, to: Address, request: Request) -> Response:
-        """Return the beginning of a response."""
+        """Send a request, and return the response once its headers have arrived."""
         ...
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep between retries."""
         ...
 
     async def close(self) -> None:
@@ -109,10 +113,10 @@ class Wire(Protocol):
 
 
 class BlockingWire:
-    """Sends in the thread of its caller; any thread may call."""
+    """Sends requests in the caller's thread. Thread-safe."""
 
     def __init__(self, nodes: list[Address], transport: httpx.BaseTransport | None = None) -> None:
-        # Without the `httpx.Client` around them, which logs each request for the application.
+        # Use bare transports, because `httpx.Client` writes every request to the application's log.
         self._http = {to: transport or _transport(to) for to in nodes}
 
     async def send(self, to: Address, request: Request) -> Response:
@@ -120,7 +124,7 @@ class BlockingWire:
             return _BlockingResponse(self._http[to].handle_request(_for_httpx(to, request)))
 
     async def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251 - there is no loop that would stand still
+        time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop to block
 
     async def close(self) -> None:
         for http in self._http.values():
@@ -147,7 +151,7 @@ class _BlockingResponse:
 
 
 class TransportWire:
-    """Sends by an asynchronous transport of httpx that the application has given."""
+    """Sends requests through an async httpx transport that the application supplies."""
 
     def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
         self._http = transport
@@ -157,7 +161,7 @@ class TransportWire:
             return _AsyncResponse(await self._http.handle_async_request(_for_httpx(to, request)))
 
     async def sleep(self, seconds: float) -> None:
-        import asyncio  # Late, because commands do without it, and it takes time to load.
+        import asyncio  # Imported late: it is slow to load, and the CLI does not need it.
 
         await asyncio.sleep(seconds)
 
@@ -180,8 +184,8 @@ class _AsyncResponse(_BlockingResponse):
 
 
 def _transport(to: Address) -> httpx.HTTPTransport:
-    # No proxies from the environment: a node is near, and often on this machine.
-    # Loading certificates takes 20 ms.
+    # Ignore proxies from the environment: a node is nearby, often on this machine.
+    # Load certificates only for HTTPS, since that takes 20 ms.
     verify = to.tls or to.base.startswith("https:")
     return httpx.HTTPTransport(trust_env=False, verify=verify, limits=_LIMITS, uds=to.path)
 
@@ -210,7 +214,7 @@ def _translated() -> Iterator[None]:
 
 
 def finished(work: Coroutine[Any, Any, T]) -> T:
-    """Return what ``work`` returns, which has only a `BlockingWire` to wait for, and so needs no loop."""
+    """Run a coroutine to completion without an event loop. It may only await a `BlockingWire`."""
     try:
         work.send(None)
     except StopIteration as end:
@@ -220,7 +224,7 @@ def finished(work: Coroutine[Any, Any, T]) -> T:
 
 
 def each(items: AsyncGenerator[T]) -> Iterator[T]:
-    """Yield what ``items`` yields, which has only a `BlockingWire` to wait for."""
+    """Iterate over an async generator without an event loop. It may only await a `BlockingWire`."""
 
     async def following() -> T:
         return await anext(items)

@@ -1,6 +1,6 @@
-"""Raftoral as a Django app; needs the extra ``django``. See docs/django.md.
+"""Raftoral as a Django app. Requires the extra ``django``; see docs/django.md.
 
-Its names are loaded when they are first used, so that commands which do not use them start as fast as before.
+The public names are imported lazily, so that management commands that do not use them start quickly.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> Any:
-    """Load a public name. ``registry`` has the workflows and activities of all installed apps."""
+    """Import a public name on first use. ``registry`` holds the workflows and activities of all installed apps."""
     if name == "registry":
         return import_module("raftoral.django.project").registry()
     if name not in _HOMES:

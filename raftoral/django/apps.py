@@ -1,10 +1,10 @@
-"""The app. Loading it starts nothing."""
+"""The Django app configuration. Loading the app does not start a node."""
 
 from django.apps import AppConfig
 
 
 class RaftoralConfig(AppConfig):
-    """Brings the table for transactional activities, and the management commands."""
+    """Provides the table for transactional activities, and the management commands."""
 
     name = "raftoral.django"
     label = "raftoral"

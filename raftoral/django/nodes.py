@@ -1,4 +1,4 @@
-"""The project's one node: a server where `node.start()` is called, and a client everywhere else."""
+"""The project's node: a server in processes that call `node.start()`, and a client in all others."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.django")
 
 HANDOVER_S: Final = 10.0
-"""How long a new worker may need to take over, once the old node's activities have had their grace time."""
+"""How long a new worker may take to take over, after the grace period of the old node's activities."""
 
 
 class _ReloadingNode(Node):
-    """During a reload the node is an old worker, which may lack a workflow that this process has."""
+    """Retries starts during a reload, when an old worker may still serve and lack a workflow that we have."""
 
     async def _started(self, op: Start) -> Run[Any]:
         deadline = time.monotonic() + self.config.stop_grace.total_seconds() + HANDOVER_S
@@ -44,14 +44,14 @@ class _ReloadingNode(Node):
 
 
 class ProjectNode(BlockingNode):
-    """A `BlockingNode` with the project's settings and registry, which are read at its first use."""
+    """A `BlockingNode` that reads the project's settings and registry on first use."""
 
     def __init__(self) -> None:
         self._configuring = threading.RLock()
         self._serves = False
 
     def __getattr__(self, name: str) -> Any:
-        """Finish the construction when one of its attributes is first needed."""
+        """Finish initialization when an attribute is first accessed."""
         if name not in _STATE:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         with self._configuring:
@@ -62,7 +62,7 @@ class ProjectNode(BlockingNode):
         return vars(self)[name]
 
     def start(self, workflow: Any = None, /, *args: Any, **options: Any) -> Any:
-        """Make this process a server; or, with a workflow, start a run. See `Node.start`."""
+        """Make this process a server or, if a workflow is given, start a run. See `Node.start`."""
         if workflow is None:
             return super().start() if self._serves else self._become_server()
         if recording.current() is None:
@@ -83,12 +83,12 @@ class ProjectNode(BlockingNode):
             raise
 
     def stop(self) -> None:
-        """Stop the node. Later calls are those of a client."""
+        """Stop the node. Afterwards this process acts as a client."""
         super().stop()
         self.node.role, self._serves, self._deferred = "client", False, True
 
     def start_run(self, workflow: Any, input: Any = None, **options: Any) -> BlockingRun[Any]:
-        """Start a run; see `Node.start_run`. Inside of `record_starts` it is only recorded."""
+        """Start a run; see `Node.start_run`. Inside `record_starts`, the start is only recorded."""
         if (recorded := recording.current()) is None:
             return super().start_run(workflow, input, **options)
         start = recording.checked(workflow, input, options.get("id"), options.get("version"))

@@ -1,4 +1,4 @@
-"""What a Django project declares: the setting ``RAFTORAL``, and the `workflows` module of each app."""
+"""Reads a Django project's ``RAFTORAL`` setting and the `workflows` module of each app."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftoral.replay.effects import Activity, Queue, Workflow
 
 
 def configured() -> dict[str, Any]:
-    """Return the setting ``RAFTORAL`` with lowercase keys; `ImproperlyConfigured` for an unknown one."""
+    """Return the ``RAFTORAL`` setting with lowercase keys. Raises `ImproperlyConfigured` for an unknown key."""
     from raftoral.runtime.node import Node
 
     given = getattr(settings, "RAFTORAL", {})
@@ -38,20 +38,20 @@ def configured() -> dict[str, Any]:
 
 
 def options() -> dict[str, Any]:
-    """Return the arguments of the project's node: the setting, then the environment, then the file."""
+    """Return the node's arguments. The setting overrides the environment, which overrides the config file."""
     return raftoral.settings(**configured())
 
 
 @functools.cache
 def registry() -> Registry:
-    """Return the workflows, activities, queues and registries in the `workflows` modules of all apps."""
+    """Build a registry from the workflows, activities, queues and registries in all apps' `workflows` modules."""
     if not apps.loading:
         django.setup()  # For `--app raftoral.django:registry`.
     found: dict[int, Any] = {}
     for app in apps.get_app_configs():
         if module_has_submodule(app.module, "workflows"):
             for value in vars(import_module(f"{app.name}.workflows")).values():
-                # By `type`, since `isinstance` would evaluate lazy objects such as `settings`.
+                # Check with `type`, since `isinstance` would evaluate lazy objects such as `settings`.
                 found.update((id(each), each) for each in _members(value))
 
     def of(kind: type) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Starts of runs as values: checked without a node, and recorded for tests."""
+"""Validates run starts without a node, and records them for tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Start(NamedTuple):
-    """The start of a run. For a Python workflow of the project, ``input`` maps parameters to values."""
+    """A recorded start. For a Python workflow of the project, ``input`` maps parameter names to values."""
 
     workflow: str
     input: Any
@@ -28,11 +28,11 @@ class Start(NamedTuple):
 
 @dataclass
 class Recording:
-    """The starts inside of one `record_starts`."""
+    """The starts that were recorded in one `record_starts` block."""
 
     starts: list[Start] = field(default_factory=list)
     rolled_back: list[tuple[Start, Callable[[], bool]]] = field(default_factory=list)
-    """Those that wait for a commit, each with a test of whether its transaction was rolled back."""
+    """The starts that await a commit, each with a function that returns whether it was rolled back."""
 
 
 active: list[Recording] = []
@@ -45,7 +45,7 @@ def current() -> Recording | None:
 
 
 def checked(workflow: Any, input: Any, id: str | None, version: int | None = None) -> Start:
-    """Return a start as a test sees it; raise what `start_run` would for a bad input or id."""
+    """Validate a start and return it as a `Start`. Raises the errors of `start_run` for a bad input or id."""
     code = workflow if isinstance(workflow, Workflow) else registered(workflow, version)
     name = workflow if code is None else code.name
     given = {} if input is None else input
@@ -62,7 +62,7 @@ def _run_id(given: object) -> str:
 
 
 def registered(name: object, version: int | None) -> Workflow[Any, Any] | None:
-    """Return the project's workflow of that name: the given version, or else the newest."""
+    """Return the project's workflow with this name, in the given version or else the newest."""
     if not isinstance(name, str):
         raise UsageError(f"{name!r:.60} is neither a workflow nor the name of one")
     known = project.registry().workflows

@@ -1,4 +1,4 @@
-"""Starting a run when the current transaction commits, and recording starts in tests."""
+"""Starts a run when the current transaction commits, and records starts in tests."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def start_on_commit(
     id: str | None = None,
     using: str | None = None,
 ) -> str:
-    """Start a run once the current transaction of the database ``using`` commits, and return its id.
+    """Start a run when the current transaction on the database ``using`` commits, and return its id.
 
-    ``input`` is that of `Node.start_run`. It is checked and copied now, so a bad one raises inside of the
-    transaction. Outside a transaction the run starts at once. A crash right after the commit loses the start:
-    derive ``id`` from a primary key, so that you can safely repeat it.
+    ``input`` is the same as for `Node.start_run`. It is validated and copied now, so an invalid input raises
+    inside the transaction. Outside a transaction, the run starts immediately. A crash right after the commit
+    loses the start, so derive ``id`` from a primary key to make it safe to repeat.
     """
     start = recording.checked(workflow, input, id)
     if (recorded := recording.current()) is not None:
@@ -65,9 +65,9 @@ def _record(recorded: Recording, start: Start, using: str | None) -> None:
 
 @contextmanager
 def record_starts() -> Iterator[list[Start]]:
-    """For tests: record the starts of runs in a list, instead of sending them to a node.
+    """Record the starts of runs in a list instead of sending them to a node. For tests.
 
-    It covers `start_on_commit`, `node.start` and `node.start_run`. At the end of the block, starts whose
+    This covers `start_on_commit`, `node.start` and `node.start_run`. At the end of the block, starts whose
     transaction was rolled back are removed.
     """
     recorded = Recording()

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound="Callable[..., Any]")
 
 TRANSACTIONS_MAX: Final = 16
-"""The default number of transactions that steps have open at once, per process and database."""
+"""The default limit on concurrent transactions of steps, per process and database."""
 
 _slots: dict[str, threading.Semaphore] = {}
 
@@ -36,10 +36,10 @@ def transactional(function: F, /) -> F: ...
 @overload
 def transactional(*, using: str = ...) -> Callable[[F], F]: ...
 def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> Any:
-    """Run a function in an atomic block that commits exactly once for its step; put it below `@activity`.
+    """Run a function in an atomic block that commits exactly once per step. Apply it below `@activity`.
 
-    If the function raises, or its result cannot be stored, the transaction is rolled back. ``using`` names
-    the database. The ORM calls of an ``async def`` function share the transaction too.
+    If the function raises, or its result cannot be stored, the transaction is rolled back. ``using`` names the
+    database. The ORM calls of an ``async def`` function also share the transaction.
     """
     if function is None:
         return functools.partial(transactional, using=using)
@@ -51,7 +51,7 @@ def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> 
         database = _Database(using)
 
         def call(_handle: None) -> Any:
-            # A function that joins another one's transaction gets a savepoint, as with `atomic`.
+            # A function that joins an outer transaction uses a savepoint, as with `atomic`.
             with nullcontext() if database.began else transaction.atomic(using):
                 return body(*args, **kwargs)
 
@@ -64,9 +64,9 @@ def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> 
 
 
 def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
-    """Delete old results that no run can need again, and return their number.
+    """Delete old results that no run can need any more, and return their number.
 
-    Rows of runs that are live or can be retried stay, whatever their age.
+    The rows of runs that are live or can be retried are kept, regardless of their age.
     """
     from raftoral.django.nodes import node
 
@@ -77,7 +77,7 @@ def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
 
 
 class _Database:
-    """`transactions.Database`."""
+    """Implements `transactions.Database` with Django's ORM."""
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
@@ -100,7 +100,10 @@ class _Database:
             yield
 
     def _slot(self) -> threading.Semaphore:
-        """Django opens a connection for each thread, and a burst of runs has more threads than a server allows."""
+        """Return the semaphore that limits concurrent transactions.
+
+        Django opens a connection per thread, so a burst of runs could exceed the database server's connection limit.
+        """
         connection = connections[self._alias]
         default = 1 if connection.vendor == "sqlite" else TRANSACTIONS_MAX
         most = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)

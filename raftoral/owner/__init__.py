@@ -1,1 +1,1 @@
-"""What the owner of a run does next: pure, and driven by nodes, by tests and by the simulator alike."""
+"""The logic of a run's owner as a pure state machine, shared by nodes, tests and the simulator."""

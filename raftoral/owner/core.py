@@ -1,13 +1,17 @@
-"""The owner of one run as a pure machine: give it what happened, ask it what to do.
+"""The owner of one run, as a pure state machine in the style of `raftoral.raft.node`.
 
-``step`` takes what happened: events were committed, an attempt ended, a time has come. ``ready`` says
-what to do: the settlement to propose, attempts to begin and to stop, when to ask again, and whether to
-hand the run over. The node, `raftoral.testing` and the simulator carry the answers out, each its own
-way; none of them decides anything. The shape is that of `raftoral.raft.node`.
+`RunOwner.step` takes an input, such as committed events, a finished attempt or an expired timer. `RunOwner.ready`
+returns the actions to perform: the settlement to propose, the attempts to start and stop, the wake-up times, and
+whether to hand the run over. The node, `raftoral.testing` and the simulator each perform these actions in their
+own way, and make no decisions themselves.
 
-The rules it keeps: only the owner acts; what is proposed is forgotten, not trusted, when an answer is
-missing, and worked out again from where the replay stands; between two commits at most one thing is
-taken from mailboxes, and nothing else that the run waits for is answered beside it.
+A *wait* is a step that the replay is blocked on. An *answer* is the event that the owner proposes for a wait.
+
+Invariants:
+
+- Only the owner acts.
+- If the outcome of a proposal is unknown, the proposal is discarded and rebuilt from the replay's state.
+- Between two commits, at most one message is taken from the mailboxes, and it precedes all other answers.
 """
 
 from __future__ import annotations
@@ -65,31 +69,33 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 SETTLE_BYTES_MAX: Final = 384 * 1024
-"""How many bytes of events go into one entry; what encloses them takes the rest of its 512 KiB."""
+"""The maximum size of the events in one log entry. The rest of the entry's 512 KiB is left for framing."""
 
 EVENT_FRAME_BYTES: Final = 5
-"""What each event takes beside its own bytes."""
+"""The framing overhead of each event."""
 
 BEAT: Final = "\n"
-"""Stands behind the path of a step, for its heartbeat; no path holds it."""
+"""Suffix that marks a step's heartbeat key. Paths cannot contain it."""
 
 PART: Final = "\0"
-"""Stands between the path of a step and the name of a part of it; neither holds it."""
+"""Separates a step's path from the name of one of its parts. Neither can contain it."""
 
 KEPT: Final = (ActivityEnded, AttemptFailed, HeartbeatNoted, Remembered)
-"""What attempts have done and reported, which is worth keeping when it was not settled."""
+"""Events that record the work of an attempt. They are proposed again if their settlement is rejected."""
 
 PARTS_EVENTS_MAX: Final = HISTORY_EVENTS_MAX * 9 // 10
 PARTS_BYTES_MAX: Final = HISTORY_BYTES_MAX * 9 // 10
-"""How far parts may fill a history: behind that the workflow can still go on, or begin anew."""
+"""Parts may fill a history only up to here, so that the workflow can still proceed or continue as new."""
 
 RETRY_MS: Final = 50
-"""How soon a settlement that was not taken is worked out again."""
+"""The delay before a rejected settlement is rebuilt."""
 
 UNAWARE_MS: Final = 900
-"""An owner that was replaced may still begin an attempt so much later: it has not heard of that yet.
+"""How long a replaced owner may still start attempts because it has not yet applied the takeover.
 
-After a pause it begins none until it has applied an entry that is at most so much older than the end of the pause."""
+After a retry delay, an owner starts no attempt until it has applied an entry whose timestamp is at most this long
+before the end of the delay.
+"""
 
 TRY_AGAIN: Final = frozenset(
     {
@@ -103,31 +109,31 @@ TRY_AGAIN: Final = frozenset(
         "node_stopped",
     }
 )
-"""Refusals after which a settlement is worked out again; after others the run is handed over."""
+"""Rejection codes after which a settlement is rebuilt. After any other code the run is handed over."""
 
 
 WITHHELD: Final = "the reason is not stored, since the run is encrypted"
-"""Stands in the log for a reason that may quote values."""
+"""Stored in the log of an encrypted run instead of a reason that may quote values."""
 
 
 class Decrypted(Protocol):
-    """The plain forms of what the owner of an encrypted run reads from its group."""
+    """Provides the plaintext of the stored data that the owner of an encrypted run reads."""
 
     def event(self, stored: bytes) -> bytes:
-        """Return a plain event."""
+        """Return the plaintext of a stored event."""
         ...
 
     def payload(self, stored: Value) -> Value:
-        """Return the plain payload of a signal or an update."""
+        """Return the plaintext payload of a signal or an update."""
         ...
 
     def call(self, plain: bytes) -> bytes:
-        """Return what the group knows a call by."""
+        """Return the form in which the group identifies this call."""
         ...
 
 
 class OwnerEnvironment(Protocol):
-    """What the owner of a run sees around it."""
+    """The services that a `RunOwner` needs from its driver."""
 
     @property
     def reader(self) -> Reader:
@@ -147,19 +153,19 @@ class OwnerEnvironment(Protocol):
         ...
 
     def paced(self, events: Sequence[bytes]) -> Iterable[bytes]:
-        """Return the events that the code is to replay; a watchdog may look on in between."""
+        """Return the events to replay. A watchdog may restart its time limit for each of them."""
         ...
 
     def guarded(self) -> AbstractContextManager[object]:
-        """Return what is around a piece of the workflow's own code that runs here."""
+        """Return the context manager in which the owner runs workflow code, such as an update handler."""
         ...
 
 
-# ------------------------------------------------------------------ what happened
-# Each step makes the first two, and a frozen dataclass takes three times as long to make.
+# ------------------------------------------------------------------ inputs
+# The first two are not frozen: every step creates them, and that would take three times as long.
 @dataclass(slots=True)
 class Committed:
-    """The history grew from ``base`` by ``events``, which made ``run`` of the record."""
+    """``events`` were appended to the history at position ``base``. ``run`` is the updated record."""
 
     run: Run
     base: Position
@@ -168,10 +174,10 @@ class Committed:
 
 @dataclass(slots=True)
 class AttemptEnded:
-    """The attempt at ``path`` ended: in a stored value, or in an exception.
+    """The attempt at ``path`` ended with a value in stored form, or with an exception.
 
-    ``typed`` says that the value was checked by a type, which may hold floats. ``packed`` are its bytes, if
-    the caller has them.
+    ``typed`` is set if the value was checked against a type, in which case it may contain floats. ``packed`` is
+    the serialized value, if the caller already has it.
     """
 
     path: str
@@ -182,7 +188,7 @@ class AttemptEnded:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReported:
-    """The attempt under way at ``path`` reported its progress, which the next one will know."""
+    """The running attempt at ``path`` reported its progress, which is passed on to the next attempt."""
 
     path: str
     details: Value
@@ -190,7 +196,7 @@ class HeartbeatReported:
 
 @dataclass(frozen=True, slots=True)
 class PartDone:
-    """A part of the attempt under way at ``path`` has a result; `Ready.parts` says when it is settled."""
+    """A part of the running attempt at ``path`` has a result. `Ready.parts` reports when it is settled."""
 
     path: str
     part: str
@@ -201,7 +207,7 @@ class PartDone:
 class AttemptHeld:
     """The attempt at ``path`` has no outcome.
 
-    The node could not begin it, or, if it had ``begun``, the application cancelled it unasked.
+    Either the node could not start it, or it had ``begun`` and the application cancelled it unexpectedly.
     """
 
     path: str
@@ -210,9 +216,9 @@ class AttemptHeld:
 
 @dataclass(frozen=True, slots=True)
 class StepRefused:
-    """This process cannot do the step at ``path``, for ``reason``; another one may.
+    """This process cannot run the step at ``path``, for ``reason``, but another process may be able to.
 
-    It is no outcome of the step. ``ran`` says that the activity's code was called.
+    This does not count as an outcome of the step. ``ran`` is set if the activity's code was called.
     """
 
     path: str
@@ -222,14 +228,14 @@ class StepRefused:
 
 @dataclass(frozen=True, slots=True)
 class AttemptCut:
-    """This node had to stop the attempt under way at ``path``, since its permit is not sure any more."""
+    """This node had to stop the running attempt at ``path``, because its permit may have expired."""
 
     path: str
 
 
 @dataclass(frozen=True, slots=True)
 class QueueAnswered:
-    """The next attempt at ``path`` got its permit, or (not ``held``) lost its place in the queue."""
+    """The next attempt at ``path`` was granted its permit (``held``), or lost its place in the queue."""
 
     path: str
     held: bool
@@ -237,21 +243,21 @@ class QueueAnswered:
 
 @dataclass(frozen=True, slots=True)
 class TimeReached:
-    """A moment has come at which the wait at ``path`` is to be looked at again."""
+    """The wake-up time of the wait at ``path`` has been reached."""
 
     path: str
 
 
 @dataclass(frozen=True, slots=True)
 class MailArrived:
-    """A signal or an update of that name reached the mailbox."""
+    """A signal or an update with this name reached the mailbox."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class SettlementRefused:
-    """A settlement of an earlier `Ready` was not taken, because of ``code``."""
+    """The settlement from an earlier `Ready` was rejected with ``code``."""
 
     settle: Settle
     round: int
@@ -261,14 +267,14 @@ class SettlementRefused:
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """The group knows what is wrong with the code of the run, or that it can go on again."""
+    """The group recorded a bug in the run's code, or cleared it so that the run can continue."""
 
     run: Run
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerChanged:
-    """The run has another epoch, and perhaps another owner."""
+    """The run has a new epoch, and possibly a new owner."""
 
     run: Run
 
@@ -290,17 +296,20 @@ Input: TypeAlias = (
 )
 
 
-# ------------------------------------------------------------------ what is to be done
+# ------------------------------------------------------------------ outputs
 class Ready(NamedTuple):
-    """What the driver does now for one run, in this order.
+    """The actions that the driver must perform for one run, in this order.
 
-    ``drop``: attempts whose outcome no longer counts, and those that need no permit any more. ``stop``:
-    attempts of cancelled branches, each with whether it may be cut off. ``begin``: attempts to begin.
-    ``queue``: those that need a permit first, each with how old its step is. ``wake``: paths to look at
-    again, and when. ``settle``: what to propose, in round ``round``. ``hand_over``: why another
-    node should own the run. ``aside``: signals that do not fit the code. ``park``: the bug in its
-    code, to report to the group; empty if the run can go on again. ``parts``: path and part of what is
-    settled, so that its attempt can go on, or why it cannot be settled.
+    - ``parts``: the path and name of each part whose attempt may continue, with an error if it was not settled.
+    - ``drop``: attempts whose outcome no longer counts, and steps that no longer need a permit.
+    - ``stop``: attempts of cancelled branches, each with whether it may be interrupted.
+    - ``begin``: attempts to start.
+    - ``queue``: attempts that need a permit first, each with the time at which its step was requested.
+    - ``wake``: paths to process again, and when.
+    - ``settle``: the settlement to propose, in round ``round``.
+    - ``aside``: signals whose payloads do not match the types in the code.
+    - ``park``: a bug in the run's code to report to the group, or an empty string if the run can continue again.
+    - ``hand_over``: the reason why another node should own the run.
     """
 
     settle: Settle | None = None
@@ -320,10 +329,11 @@ NOTHING: Final = Ready()
 
 
 class RunOwner:
-    """One live run on one node: its record, its replay, and what is under way for it.
+    """The state of one live run on one node: its record, its replay and its work in flight.
 
-    Every member of the group has one for each run that it follows; only that of the owner has anything
-    to do. ``stuck`` says why this node cannot follow the run, ``missing`` what it lacks to own it.
+    Every member of the group has an instance for each run that it follows, but only the owner's instance produces
+    actions. ``stuck`` is the reason why this node cannot replay the run, and ``missing`` describes the code that
+    it lacks to own the run.
     """
 
     __slots__ = (
@@ -366,58 +376,58 @@ class RunOwner:
         events_max: int = 1_000_000,
         refusal: Callable[[ComputeWait], str] = lambda _wait: "",
     ) -> None:
-        """``events_max`` bounds one settlement: a test settles event by event.
+        """``events_max`` limits the size of one settlement. Tests use it to settle one event at a time.
 
-        ``refusal`` returns why this process cannot start an attempt of a step; empty if it can.
+        ``refusal`` returns the reason why this process cannot attempt a step, or an empty string if it can.
         """
         self._refusal = refusal
         self.run = run
         self.replay: Replay | None = None
         self.opened: Decrypted | None = None
         self.chain = b""
-        """The digest of the history as far as it was fed."""
+        """The digest of the events that have been fed to the replay."""
         self.stuck = ""
         self.missing = ""
         self.slow = ""
-        """Why this node has stopped a step that computes too long; it is tried again later."""
+        """Set to the reason if this node aborted a step that computed for too long. It is retried later."""
         self.leaving = False
-        """Whether it is proposed that another node owns the run."""
+        """Whether a handover or a migration of the run has been proposed."""
         self.held = False
-        """Whether no attempts are to begin here, since this node is to leave or to stop."""
+        """Whether new attempts are blocked because this node is leaving or stopping."""
         self.hurried = False
-        """Whether attempts may be cut off soon, so that they had better end behind their next part."""
+        """Whether attempts may be interrupted soon, and should therefore end after their next part."""
         self._me = me
         self._parking: str | None = None
-        """What was proposed last of the code, and is not known to be refused."""
+        """The park reason that was proposed last, unless the proposal is known to have been rejected."""
         self._around = around
         self._events_max = events_max
         self._flight = InFlight()
         self._todo: dict[str, None] = {}
-        """The paths whose waits are to be looked at."""
+        """The paths whose waits need processing."""
         self._takers: dict[str, None] = {}
-        """The paths that can take something from a mailbox once no answer is under way."""
+        """The paths that can take a message from a mailbox once no answer is in flight."""
         self._taking = ""
-        """The path whose answer took something from a mailbox and is not committed."""
+        """The path whose uncommitted answer took a message from a mailbox."""
         self._attempts: dict[str, ComputeWait] = {}
         self._permits: dict[str, bool] = {}
-        """The steps that want a permit from a queue, each with whether it has one."""
+        """The steps that have requested a permit from a queue, and whether each holds one."""
         self._claimed: dict[str, None] = {}
-        """The steps that may be attempted once, by this owner, and were not begun."""
+        """The steps whose attempt this owner has claimed but not yet started."""
         self._unable: dict[str, str] = {}
-        """The steps that this process cannot do, each with the reason."""
+        """The steps that this process cannot run, each with the reason."""
         self._caught_up: str | None = None
-        """What the code set all cells for, by the last settlement that says so; see `Run.behind`."""
+        """The value of `Run.behind` that the last settlement reported as caught up."""
         self._losses: tuple[Millis, ...] | None = None
-        """When the run lost an owner; None until that is looked up."""
+        """The times at which the run lost an owner. None until they are loaded."""
         self._answers: dict[str, bytes] = {}
-        """Answers by path that no committed event has given yet; with `BEAT` behind it, a heartbeat."""
+        """Uncommitted answers by path. A path with the suffix `BEAT` holds a heartbeat."""
         self._unsent: dict[str, None] = {}
-        """The paths of the answers that are not in flight, in the order in which they came."""
+        """The paths of the answers that are not in flight, in order of arrival."""
         self._parts: dict[str, RaftoralError | None] = {}
-        """The parts, as in ``_answers``, that are settled or refused while their attempts still wait."""
+        """Settled or rejected parts whose attempts are still waiting, keyed like ``_answers``."""
 
     def begin(self, replay: Replay, events: Sequence[bytes]) -> None:
-        """Follow the run with ``replay`` from its stored history on."""
+        """Start following the run by feeding its stored history to ``replay``."""
         self.replay = replay
         self.chain = chained(b"", events)
         beside = runs.beside(self._around.reader, self.run)
@@ -425,9 +435,9 @@ class RunOwner:
             self.chain, beside = self.run.chain, [*map(self.opened.event, beside)]
         replay.feed_all(self._around.paced([*events, *beside]))
 
-    # -------------------------------------------------------------- what happened
+    # -------------------------------------------------------------- inputs
     def step(self, happened: Input) -> None:
-        """Take what happened. Raises what `Replay.feed_all` raises."""
+        """Process one input. Propagates the errors of `Replay.feed_all`."""
         match happened:
             case Committed():
                 self._committed(happened)
@@ -494,11 +504,11 @@ class RunOwner:
         self._unable[path] = refusal.reason
         self._todo[path] = None
         if wait.effect.options.once and not refusal.ran:
-            # Its claim is recorded: without this the next owner would take the attempt as made.
+            # Release the recorded claim, or the next owner would assume that the attempt ran.
             self._answer(path, encode(decisions.not_made(wait, refusal.reason, self.now())))
 
     def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
-        """Return the event of an attempt that ended, also if its outcome only fits without the event."""
+        """Encode the event for a finished attempt, substituting a failure if the outcome cannot be stored."""
         if ended.packed and (
             data := encode_result(wait.path, wait.call, ended.packed, wait.attempt)
         ):
@@ -512,13 +522,13 @@ class RunOwner:
             return encode(decisions.attempted(wait, smaller, self))
 
     def look_at_all(self) -> None:
-        """Have everything looked at that the run waits for."""
+        """Mark every wait of the run for processing."""
         self._losses = None
         if self.replay is not None:
             self._look(self.replay.waits)
 
     def resubmit(self) -> None:
-        """Work out again what is in flight: a snapshot has hidden what became of it."""
+        """Rebuild the proposals in flight, because a snapshot has hidden their outcome."""
         self._give_up()
         self.look_at_all()
 
@@ -529,7 +539,7 @@ class RunOwner:
         run = told.run
         known = self.run
         if (run.epoch, run.length, run.beside) <= (known.epoch, known.length, known.beside):
-            return  # The replay was built from a state that held these events already.
+            return  # The replay was built from a state that already contained these events.
         if run.fault != self.run.fault:
             self._parking = None
         self.run = run
@@ -545,21 +555,21 @@ class RunOwner:
                 if path == self._taking:
                     self._taking = ""
             elif not ours:
-                # Events that this owner did not propose took the place of what is in flight.
+                # Events that this owner did not propose have displaced those in flight.
                 for at in [at for at, own in self._answers.items() if own == data]:
                     self._settled(at)
                 self._give_up()
 
     def _settled(self, path: str) -> None:
-        """Drop an answer that the history has now."""
+        """Remove an answer that has been committed."""
         del self._answers[path]
         if PART in path:
             self._parts[path] = None
 
     def _part_done(self, wait: ComputeWait, part: str, value: Value) -> None:
-        """Have the result of a part settled, unless the history would get too long."""
+        """Queue the result of a part for settlement, unless the history would grow too long."""
         key = f"{wait.path}{PART}{part}"
-        # An attempt before this one may have done the part too, and its result may just be settled.
+        # An earlier attempt may have run the same part, and its result may have been settled just now.
         self._parts.pop(key, None)
         try:
             failures = wait.attempt - wait.lost - 1
@@ -574,7 +584,7 @@ class RunOwner:
             self._parts[key] = refusal
 
     def no_room(self, size: int = 0) -> LimitExceeded | None:
-        """Return why the history takes no other part, whose event has ``size`` bytes; None if it does."""
+        """Return an error if the history cannot hold another part with an event of ``size`` bytes, else None."""
         events, size = self.run.length + len(self._answers), size + self.run.size
         if self._answers:
             size += sum(map(len, self._answers.values()))
@@ -587,7 +597,7 @@ class RunOwner:
         )
 
     def _give_up(self) -> None:
-        """Have everything in flight proposed again, what takes from a mailbox first."""
+        """Mark all events in flight for proposing again, with the answer that takes from a mailbox first."""
         self._flight.give_up()
         self._caught_up = None
         if self._taking not in self._answers:
@@ -596,31 +606,31 @@ class RunOwner:
         self._unsent = dict.fromkeys((*first, *self._answers))
 
     def _refused(self, refusal: SettlementRefused) -> None:
-        """Work a refused settlement out again, from where the replay stands by then."""
+        """Handle a rejected settlement, so that `ready` rebuilds it from the replay's current state."""
         settle = refusal.settle
         if refusal.round != self._flight.round or self.replay is None:
             return
         if settle.epoch != self.run.epoch:
             return
         if settle.events and not self._flight.holds(settle.events[-1]):
-            return  # An earlier proposal of the same events came through.
+            return  # An earlier proposal of the same events was committed.
         self._give_up()
         for path in list(self._unsent):
-            # The end of an attempt is worth keeping; anything else is looked at again.
+            # Keep the results of attempts, and decide everything else again.
             if not isinstance(decode(self._answers[path]), KEPT):
                 self._forget(path)
         if refusal.code not in TRY_AGAIN:
             self.stuck = f"the group refuses to settle it: {refusal.why}"
 
     def _forget(self, path: str) -> None:
-        """Drop an answer that is not in flight, and have its wait looked at again."""
+        """Discard an answer that is not in flight, and mark its wait for processing."""
         del self._unsent[path], self._answers[path]
         self._todo[path] = None
         if path == self._taking:
             self._taking = ""
 
     def _reset(self) -> None:
-        """Forget what was done as an owner: the run has another epoch."""
+        """Discard all state of the previous epoch."""
         self._answers.clear()
         self._parts.clear()
         self._takers.clear()
@@ -633,13 +643,13 @@ class RunOwner:
         self.leaving = False
         self.look_at_all()
 
-    # -------------------------------------------------------------- what is to be done
+    # -------------------------------------------------------------- outputs
     def ready(self) -> Ready:
-        """Return what to do now. The driver does it, and reports the result by `step`."""
+        """Return the next actions. The driver performs them and reports their results through `step`."""
         replay = self.replay
         if self.run.owner != self._me:
             if replay is not None:
-                replay.changed.clear()  # A new owner looks at everything.
+                replay.changed.clear()  # A new owner processes all waits anyway.
             return NOTHING
         if self.leaving or queued_runs.lacks_permit(self.run):
             return NOTHING
@@ -657,7 +667,7 @@ class RunOwner:
         if replay is None:
             return NOTHING
         if bug or self.run.status != runs.RUNNING:
-            # What was under way is settled, nothing is begun, and others get the permits.
+            # Settle the work in flight, start nothing new, and release unused permits.
             settle = self._settlement(replay)
             drop = [path for path in self._permits if path not in self._attempts]
             for path in drop:
@@ -668,7 +678,7 @@ class RunOwner:
         return self._pass_on(replay, ready) if self._unable else ready
 
     def _pass_on(self, replay: Replay, ready: Ready) -> Ready:
-        """Hand the run over for a step that this process cannot do, once all else has come to rest."""
+        """Hand the run over, once it is idle, if it has a step that this process cannot run."""
         self._unable = {path: why for path, why in self._unable.items() if path in replay.waits}
         if not self._unable or self._permits or self.held or not self.idle():
             return ready
@@ -676,23 +686,23 @@ class RunOwner:
         return ready._replace(hand_over=next(iter(self._unable.values())))
 
     def _is_unable(self, wait: Wait) -> bool:
-        """Return whether this process cannot do a step; asked before anything is recorded or queued for it."""
+        """Return whether this process cannot run a step. Checked before the step is claimed or queued."""
         assert isinstance(wait, ComputeWait)
         if wait.path not in self._unable and (why := self._refusal(wait)):
             self._unable[wait.path] = why
         return wait.path in self._unable
 
     def _advance(self, replay: Replay) -> Ready:
-        """Return what to do for a run whose code can continue here."""
+        """Return the actions for a run whose code can continue on this node."""
         if not (self._todo or replay.changed or self._takers or self._parts):
             settle = self._settlement(replay)
             return NOTHING if settle is None else Ready(settle, self._flight.round)
         todo = tuple.__new__(_Todo, ([], [], [], [], [], []))
         try:
-            # First drop all answers that nothing waits for, so that they do not count as a full settlement.
+            # First drop the answers that have no wait, so that they do not count toward the settlement's limit.
             for wait in self._open_waits(replay, todo.drop):
                 if replay.yielded + len(self._unsent) >= self._events_max:
-                    self._todo[wait.path] = None  # Later: it may be another answer by then.
+                    self._todo[wait.path] = None  # Defer it: the answer may be different by then.
                 else:
                     self._carry_out(wait, self._decide(wait), todo)
             if self._takers and not self._taking and not self._flight.answering:
@@ -708,7 +718,11 @@ class RunOwner:
         return tuple.__new__(Ready, fields)
 
     def _release_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
-        """Return the parts whose attempts continue. An `at_most_once` step cannot continue anywhere else."""
+        """Return the parts whose attempts may continue.
+
+        While ``hurried``, attempts stay blocked so that another node can resume them. `at_most_once` steps are
+        exempt, because they cannot resume elsewhere.
+        """
         released = []
         for path, part, error in self.kept_back():
             wait = self._attempts.get(path)
@@ -718,12 +732,12 @@ class RunOwner:
         return released
 
     def kept_back(self) -> list[tuple[str, str, RaftoralError | None]]:
-        """Return the parts behind which attempts wait, though they are settled or refused: as `Ready.parts`."""
+        """Return the settled or rejected parts that still block their attempts, in the form of `Ready.parts`."""
         keys = [(key.partition(PART), error) for key, error in self._parts.items()]
         return [(path, part, error) for (path, _, part), error in keys]
 
     def bug(self) -> str:
-        """Return what is wrong with the code of the run; empty if it can go on."""
+        """Return the bug that blocks the run's code, or an empty string if it can continue."""
         if self.slow:
             return self.slow
         if self.replay is None:
@@ -732,7 +746,7 @@ class RunOwner:
         return words or ("" if self._losses == () else self._deadly(self.replay))
 
     def _may_repeat(self) -> str:
-        """Return why a restored run parks: it is about to start an ``at_most_once`` step. Else an empty text."""
+        """Return a park reason if a restored run is about to start an ``at_most_once`` step, else an empty string."""
         if self.replay is None:
             return self.run.fault if restored_runs.is_parked(self.run) else ""
         if self.run.paused is not None and not restored_runs.is_parked(self.run):
@@ -749,7 +763,7 @@ class RunOwner:
         return ""
 
     def _deadly(self, replay: Replay) -> str:
-        """Return the step that seems to end one owner after another; empty if there is none."""
+        """Return a park reason if a step appears to crash one owner after another, else an empty string."""
         if len(self._lost_owners()) < decisions.OWNERS_MAX:
             return ""
         waits = [wait for wait in replay.waits.values() if isinstance(wait, ComputeWait)]
@@ -760,7 +774,7 @@ class RunOwner:
         return next(filter(None, reasons), "")
 
     def _since(self, wait: ComputeWait) -> Millis:
-        """Return from when on lost owners count against a step: it got further before, or was let go on."""
+        """Return the time from which lost owners count against a step: its last part or the run's last resume."""
         newest = max(wait.parts.values(), default=None)
         if newest is None:
             return self.run.resumed_at
@@ -772,10 +786,10 @@ class RunOwner:
         return Ready(hand_over=why)
 
     def _open_waits(self, replay: Replay, drop: list[str]) -> list[Wait]:
-        """Return what is to be looked at and has no answer yet; forget that it is to be looked at.
+        """Return the marked waits that have no answer yet, and clear the marks.
 
-        An answer to what nothing waits for any more is dropped if it is not in flight, and so is an
-        attempt: the step was skipped.
+        If a wait no longer exists because its step was skipped, discard its unsent answer, and add its path to
+        ``drop`` if it has an attempt or a permit.
         """
         waits, changed = replay.waits, replay.changed
         if changed:
@@ -783,7 +797,7 @@ class RunOwner:
             changed.clear()
         todo, self._todo = self._todo, {}
         if self._events_max == 1 and len(todo) > 1:
-            # In the order in which a new owner would look, so that a crash changes nothing in a test.
+            # Use the same order as a new owner would, so that a crash does not change a test's result.
             todo = {path: None for path in waits if path in todo} | todo
         found = []
         for path in todo:
@@ -806,35 +820,35 @@ class RunOwner:
             return decisions.decide(wait, self)
         with (
             self._around.guarded()
-        ):  # Its handler, and what reads its type, is code of the workflow.
+        ):  # The handler and the conversion of the payload run workflow code.
             return decisions.decide(wait, self)
 
     def _count_lost(self, wait: ComputeWait) -> None:
-        """Count the attempts of a step that had no end, because an owner was lost meanwhile."""
+        """Count the attempts of a step that never finished because their owner was lost."""
         if not self._lost_owners() or wait.effect.options.once:
             return
         position = wait.begun if self.is_limited(wait) else wait.since
         if position is None:
-            return  # It has only waited in its queue.
+            return  # The step has only waited in its queue.
         asked = runs.settled_at(self._around.reader, self.run, position)
         since = max(asked, self._may_begin(wait) - UNAWARE_MS)
         losses = decisions.unless_paused(self._lost_owners(), asked, self._pauses(position))
         lost = tuple(at for at in losses if at >= since)
         if len(self._lost_owners()) < owners.LOSSES_KEPT:
-            # Those that were counted before the last failure do not count again.
+            # Losses that were counted before the last failure must not count twice.
             counted = wait.lost - len(wait.owners_lost)
             more = len(losses) - counted
             lost = lost[max(0, len(lost) - more) :]
         wait.count_lost(lost)
 
     def _pauses(self, since: Position) -> list[tuple[float, float]]:
-        """Return when the pauses began and ended that a step has met which was asked for at ``since``."""
+        """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
         assert self.replay is not None
         run, reader, marks = self.run, self._around.reader, self.replay.pauses
         found: list[tuple[float, float]] = []
         for paused, resumed in zip_longest(marks[::2], marks[1::2]):
             if resumed is None or resumed > since:
-                # A run that starts in a queue is paused by the same entry.
+                # A run that starts in a queue is paused by the entry that creates it.
                 is_first = paused < since or (paused == 1 and run.queue and not run.generation)
                 began = -math.inf if is_first else runs.settled_at(reader, run, paused)
                 ended = math.inf if resumed is None else runs.settled_at(reader, run, resumed)
@@ -847,7 +861,7 @@ class RunOwner:
         return self._losses
 
     def _may_begin(self, wait: ComputeWait) -> Millis:
-        """Return from when on an attempt of the step could be under way."""
+        """Return the earliest time at which an attempt of the step could have started."""
         if wait.not_before is not None:
             return wait.not_before
         return runs.settled_at(self._around.reader, self.run, wait.since)
@@ -858,7 +872,7 @@ class RunOwner:
             case decisions.Begin() | decisions.Enqueue() | decisions.Settle(AttemptClaimed()) if (
                 self.held and path not in self._claimed
             ) or self._is_unable(wait):
-                pass  # The next owner begins it; but what this one claimed no other may begin.
+                pass  # Leave it to the next owner. Only an attempt that this owner claimed must start here.
             case decisions.Begin():
                 assert isinstance(wait, ComputeWait)
                 self._claimed.pop(path, None)
@@ -871,7 +885,7 @@ class RunOwner:
             case decisions.Settle(event):
                 self._answer_with(wait, event)
                 if isinstance(event, ActivityEnded) and self._let_go(path):
-                    todo.drop.append(path)  # Its deadline has passed, or it waits in a queue.
+                    todo.drop.append(path)  # Its deadline has passed, or it is waiting in a queue.
             case decisions.Enqueue(until):
                 assert isinstance(wait, ComputeWait)
                 if path not in self._permits:
@@ -893,12 +907,12 @@ class RunOwner:
                 assert_never(decision)
 
     def _let_go(self, path: str) -> bool:
-        """Forget the attempt of a step and its permit; return whether there was either."""
+        """Remove a step's attempt and permit. Return whether it had either."""
         attempt, permit = self._attempts.pop(path, None), self._permits.pop(path, None)
         return attempt is not None or permit is not None
 
     def _take(self, replay: Replay, todo: _Todo) -> None:
-        """Answer one wait with the oldest of its mailbox, ahead of all other answers."""
+        """Answer one wait with the oldest message in its mailbox, ahead of all other answers."""
         for path in list(self._takers):
             del self._takers[path]
             wait = replay.waits.get(path)
@@ -924,11 +938,11 @@ class RunOwner:
         self._answers[path] = event
         self._unsent[path] = None
 
-    # -------------------------------------------------------------- settling
+    # -------------------------------------------------------------- settlements
     def _settlement(self, replay: Replay) -> Settle | None:
-        """Return the settlement of what can be settled and is not in flight; None if there is none.
+        """Build a settlement from the events that are ready and not in flight. Return None if there are none.
 
-        Long ones are cut at 384 KiB; the rest follows when this part is committed.
+        A settlement is limited to 384 KiB. The remaining events follow once it is committed.
         """
         flight, is_behind = self._flight, self._is_behind()
         if not (self._unsent or is_behind or replay.yielded > flight.yielded):
@@ -955,14 +969,14 @@ class RunOwner:
         return Settle(self.run.id, self.run.epoch, base, tip, stored, caught_up)
 
     def _is_behind(self) -> bool:
-        """Return whether to report that all cells are set that the code sets for now."""
+        """Return whether the group still needs a report that the checkpoints are up to date; see `Run.behind`."""
         return self.run.behind is not None and self.run.behind != self._caught_up
 
     def _tail(self, replay: Replay) -> list[tuple[bytes, str | None]]:
-        """Return what could be settled and is not in flight: what was yielded, then the answers.
+        """Return the events that are ready and not in flight: first the yielded events, then the answers.
 
-        While something is to be taken from a mailbox no other answer leaves, until it can go first:
-        behind another answer its branch might be cancelled by then, and what was taken would be lost.
+        While a wait is due to take from a mailbox, other answers are held back until it can go first. If it
+        followed another answer, its branch might already be cancelled, and the message would be lost.
         """
         tail: list[tuple[bytes, str | None]] = []
         if replay.yielded > self._flight.yielded:
@@ -973,27 +987,27 @@ class RunOwner:
             tail.append((self._answers[path], path))
         return tail
 
-    # -------------------------------------------------------------- for decisions
+    # -------------------------------------------------------------- decisions.RunState
     def now(self) -> Millis:
         """Return the group's clock."""
         return self._around.now()
 
     def chance(self, below: int) -> int:
-        """Return a random number."""
+        """Return a random number from 0 to ``below`` - 1."""
         return self._around.chance(below)
 
     def token(self, path: str) -> str:
-        """Return a new token for the callback at ``path``, which cannot be guessed."""
+        """Return a new, unguessable token for the callback at ``path``."""
         secret = self.chance(1 << (8 * callbacks.SECRET_BYTES))
         data = secret.to_bytes(callbacks.SECRET_BYTES, "big")
         return callbacks.Token(self.run.id, self.run.generation, path, data).encode()
 
     def signal(self, name: str) -> tuple[str, Value] | None:
-        """Return id and payload of the oldest signal of that name that was not taken."""
+        """Return the id and payload of the oldest unreceived signal with this name."""
         return self._mail(runs.oldest_mail(self._around.reader, self.run.id, name))
 
     def request(self, name: str) -> tuple[str, Value] | None:
-        """Return id and payload of the oldest update of that name that was not taken."""
+        """Return the id and payload of the oldest unreceived update with this name."""
         return self._mail(runs.oldest_update(self._around.reader, self.run.id, name))
 
     def _mail(self, stored: tuple[str, Value] | None) -> tuple[str, Value] | None:
@@ -1002,13 +1016,13 @@ class RunOwner:
         return stored[0], self.opened.payload(stored[1])
 
     def last_beat(self, path: str) -> Millis:
-        """Return when the holder of a callback's token was last heard of."""
+        """Return the time of the callback's last heartbeat."""
         found = callbacks.find(self._around.reader, self.run.id, path)
         assert found is not None, "a callback that is waited for was opened"
         return found.beaten_at
 
     def under_way(self, path: str) -> bool:
-        """Return whether an attempt of the step is under way here."""
+        """Return whether an attempt of the step is running on this node."""
         return path in self._attempts
 
     def is_limited(self, wait: ComputeWait) -> bool:
@@ -1016,16 +1030,16 @@ class RunOwner:
         return self._around.is_limited(wait)
 
     def is_permitted(self, path: str) -> bool:
-        """Return whether the next attempt of the step has its permit."""
+        """Return whether the next attempt of the step holds its permit."""
         return self._permits.get(path, False)
 
     def claimed_here(self, path: str) -> bool:
-        """Return whether this owner recorded that the attempt will begin, and has not begun it."""
+        """Return whether this owner has claimed the step's attempt and not yet started it."""
         return path in self._claimed
 
     # -------------------------------------------------------------- attempts
     def context(self, wait: ComputeWait, pulse: Pulse) -> ActivityContext:
-        """Return what the attempt that ``wait`` asks for may know about itself."""
+        """Build the `ActivityContext` for the next attempt of ``wait``."""
         run, options = self.run, wait.effect.options
         path, before = options.outcome_of or (wait.path, 0)
         last = None if wait.last_heartbeat is None else result_as(wait.last_heartbeat)
@@ -1047,7 +1061,7 @@ class RunOwner:
         )
 
     def _known_as(self, path: str, call: bytes, wait: Wait | None) -> bytes:
-        """Return what the group knows a call by. Its models may have changed before the run was retried."""
+        """Return the form in which the group identifies a call, whose models may have changed before a retry."""
         if self.opened is not None:
             return self.opened.call(call)
         known = reuse.call_of(self._around.reader, self.run, path)
@@ -1060,7 +1074,7 @@ class RunOwner:
         return call
 
     def _memory(self, wait: ComputeWait) -> Memory:
-        """Return the parts of a step that are settled, also those from before a retry of the run."""
+        """Return the settled parts of a step, including those from before the run was retried."""
         tries = wait.attempt - wait.lost - wait.forgiven
         if not (wait.parts or self.run.retried):
             return Memory(None, self.no_room(), tries)
@@ -1077,7 +1091,7 @@ class RunOwner:
         return Memory(known, self.no_room(), tries)
 
     def answered(self, path: str, call: bytes) -> Event | None:
-        """Return how the step was answered before the run was retried; None if that does not hold."""
+        """Return the step's answer from before the run was retried, or None if there is none to reuse."""
         if not self.run.retried:
             return None
         call = self._known_as(
@@ -1088,13 +1102,13 @@ class RunOwner:
             data = self.opened.event(data)
         return decode(data) if data else None
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- inspection
     def attempted(self) -> list[tuple[ComputeWait, Millis]]:
-        """Return the steps that a node is attempting, each with the earliest time of its start.
+        """Return the steps that some node is attempting, each with its earliest possible start time.
 
-        If a step waits for its next attempt, that time is in the future.
+        That time is in the future for a step that is waiting to be retried.
         """
-        self._losses = None  # The owner may have restarted: this node gets no message about it.
+        self._losses = None  # Reload them: this node is not notified when the owner restarts.
         waits = [] if self.replay is None else list(self.replay.waits.values())
         found = []
         for wait in waits:
@@ -1104,13 +1118,13 @@ class RunOwner:
         return found
 
     def idle(self) -> bool:
-        """Return whether nothing of the run is under way here, so that no work is lost with it."""
+        """Return whether the run has nothing in flight on this node, so that dropping it loses no work."""
         yielded = self.replay is not None and self.replay.yielded
         busy = self._attempts or self._answers or self._flight or self._takers or self._claimed
         return not (self.leaving or busy or yielded)
 
     def resting(self) -> bool:
-        """Return whether its generators may be dropped: it only waits for time or for others."""
+        """Return whether the run can be evicted, because it only waits for timers or external events."""
         if self.leaving or self._attempts or self._answers or self._flight or self._takers:
             return False
         if queued_runs.lacks_permit(self.run) or not self.run.owner:
@@ -1122,7 +1136,7 @@ class RunOwner:
         return all(map(_rests, self.replay.waits.values()))
 
     def waiting_for(self) -> str:
-        """Return what the run waits for, for people; empty if that is nothing."""
+        """Describe what the run is waiting for. Return an empty string if it is not waiting."""
         if self.replay is None or self.replay.waiting is None:
             return ""
         more = len(self.replay.waits) - 1
@@ -1131,7 +1145,7 @@ class RunOwner:
 
 
 class _Todo(NamedTuple):
-    """The lists of a `Ready` while it is made, in its order."""
+    """The lists of a `Ready` under construction, in the order of its fields."""
 
     begin: list[ComputeWait]
     queue: list[tuple[ComputeWait, Millis]]

@@ -1,6 +1,6 @@
-"""What the owner of a run does next for each thing that the run waits for.
+"""Decides the owner's next action for each kind of wait.
 
-Pure: the clock, chance, the mailboxes and what is under way are arguments; `raftoral.owner.core` asks.
+These functions are pure: `raftoral.owner.core` passes in the clock, randomness, mailboxes and running attempts.
 """
 
 from __future__ import annotations
@@ -55,10 +55,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Settle:
-    """Propose ``event``. One that ``takes`` from a mailbox goes directly behind what is committed.
+    """Propose ``event``. If it ``takes`` from a mailbox, it must directly follow the committed history.
 
-    Behind another answer that is not committed, its branch might be cancelled by then, and what
-    was taken would be lost.
+    If it followed an uncommitted answer, its branch might already be cancelled, and the message would be lost.
     """
 
     event: Event
@@ -67,23 +66,23 @@ class Settle:
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """Begin attempt ``wait.attempt``; look again at ``until``, if that is not None."""
+    """Start attempt ``wait.attempt``. Process the wait again at ``until``, unless that is None."""
 
     until: Millis | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Enqueue:
-    """Have the next attempt wait for a permit of its queue; look again at ``until``, if that is not None."""
+    """Queue the next attempt for a permit. Process the wait again at ``until``, unless that is None."""
 
     until: Millis | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Let the attempt under way know that its branch was cancelled. Its outcome is still settled.
+    """Notify the running attempt that its branch was cancelled. Its outcome is still settled.
 
-    It is not ``cut`` off if it has a compensation: it may have worked already.
+    A step with a compensation is not interrupted (``cut``), because it may already have taken effect.
     """
 
     cut: bool
@@ -91,14 +90,14 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Later:
-    """Nothing to do before ``at``; None: before something arrives."""
+    """Do nothing until ``at``, or until the next input if ``at`` is None."""
 
     at: Millis | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class SetAside:
-    """Keep a signal from the code, since it does not fit; the next one may."""
+    """Withhold a signal whose payload does not match its type, so that the next signal can be received."""
 
     signal_id: str
     reason: str
@@ -109,14 +108,14 @@ Decision: TypeAlias = Settle | Begin | Enqueue | Stop | Later | SetAside
 BEGIN: Final = Begin()
 
 OWNERS_MAX: Final = 5
-"""How many owners in a row a step may lose; it may well be what ends them."""
+"""A step that loses this many owners in a row is suspected of crashing them."""
 
 LONG_MS: Final = 3_600_000
-"""A loss after so long starts the count again: the step did not end the owner, or not soon."""
+"""A loss this long after the previous one restarts the count: the step did not crash its owner quickly."""
 
 
 class RunState(Protocol):
-    """What a decision may ask about a run and its surroundings."""
+    """The state of a run and its environment on which decisions are based."""
 
     def now(self) -> Millis:
         """Return the group's clock."""
@@ -127,30 +126,30 @@ class RunState(Protocol):
         ...
 
     def token(self, path: str) -> str:
-        """Return a new token for the callback at ``path``, which cannot be guessed."""
+        """Return a new, unguessable token for the callback at ``path``."""
         ...
 
     def signal(self, name: str) -> tuple[str, Value] | None:
-        """Return id and payload of the oldest signal of that name that was not taken."""
+        """Return the id and payload of the oldest unreceived signal with this name."""
         ...
 
     def request(self, name: str) -> tuple[str, Value] | None:
-        """Return id and payload of the oldest update of that name that was not taken."""
+        """Return the id and payload of the oldest unreceived update with this name."""
         ...
 
     def last_beat(self, path: str) -> Millis:
-        """Return when the holder of a callback's token was last heard of."""
+        """Return the time of the callback's last heartbeat."""
         ...
 
     def answered(self, path: str, call: bytes) -> Event | None:
-        """Return how the step was answered before the run was retried; None if that does not hold.
+        """Return the step's answer from before the run was retried, or None if there is none to reuse.
 
-        ``call`` is what it asks for, packed, or the kind of a note.
+        ``call`` is the packed activity call, or the kind of a recorded value, such as ``now``.
         """
         ...
 
     def under_way(self, path: str) -> bool:
-        """Return whether this owner has an attempt of the step under way."""
+        """Return whether this owner is running an attempt of the step."""
         ...
 
     def is_limited(self, wait: ComputeWait) -> bool:
@@ -158,16 +157,16 @@ class RunState(Protocol):
         ...
 
     def is_permitted(self, path: str) -> bool:
-        """Return whether the next attempt of the step has its permit."""
+        """Return whether the next attempt of the step holds its permit."""
         ...
 
     def claimed_here(self, path: str) -> bool:
-        """Return whether this owner, since it is the owner, recorded the attempt as asked for."""
+        """Return whether this owner claimed the step's attempt in the current epoch."""
         ...
 
 
 def decide(wait: Wait, facts: RunState) -> Decision:
-    """Return what the owner does next for ``wait``."""
+    """Return the owner's next action for ``wait``."""
     match wait:
         case ComputeWait():
             return _compute(wait, facts)
@@ -221,7 +220,7 @@ def _compute(wait: ComputeWait, facts: RunState) -> Decision:
     limited = facts.is_limited(wait)
     if limited and not facts.is_permitted(wait.path):
         return Enqueue(wait.due)
-    # Behind a queue the first begin is recorded too: an owner that is lost before has lost no attempt.
+    # A queued step also claims its first attempt, so that an owner lost before then counts as no lost attempt.
     if wait.asked != wait.attempt if options.once else limited and not wait.asked:
         return Settle(AttemptClaimed(wait.path, wait.attempt))
     if options.once and not facts.claimed_here(wait.path):
@@ -233,9 +232,9 @@ def _compute(wait: ComputeWait, facts: RunState) -> Decision:
 def unless_paused(
     losses: Iterable[Millis], asked: Millis, pauses: Sequence[tuple[float, float]]
 ) -> list[Millis]:
-    """Return those ``losses`` since a step was ``asked`` for that may have ended an attempt of it.
+    """Return the owner ``losses`` since the step was requested that may have interrupted an attempt.
 
-    An owner that had the run only during one pause has begun none.
+    An owner that held the run only during a single pause started no attempt.
     """
     found, before = [], asked
     for at in losses:
@@ -247,9 +246,9 @@ def unless_paused(
 
 
 def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = ()) -> str:
-    """Return why a step is not to be begun again: it lost five owners in a row; else an empty text.
+    """Return a park reason if the step has lost `OWNERS_MAX` owners in a row, else an empty string.
 
-    What was lost before ``resumed_at`` no longer counts, and ``planned`` losses never do.
+    Losses before ``resumed_at`` and ``planned`` losses do not count.
     """
     row, last = 0, resumed_at
     for at in wait.owners_lost:
@@ -267,9 +266,10 @@ def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = (
 def attempted(
     wait: ComputeWait, outcome: Value | BaseException, facts: RunState
 ) -> ActivityEnded | AttemptFailed:
-    """Return the event of an attempt that ended: in a stored value, or in an exception.
+    """Return the event for an attempt that ended with a stored value or an exception.
 
-    A failure is a `AttemptFailed` while the policy allows another attempt in time, else the end of the step.
+    A failure becomes `AttemptFailed` if the policy allows another attempt before the deadline. Otherwise it ends
+    the step.
     """
     if not isinstance(outcome, BaseException):
         return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt)
@@ -279,7 +279,7 @@ def attempted(
     options = wait.effect.options
     policy = options.policy
     if failure[0] == "BadResult":
-        # With a line of the application it was raised inside the activity, which has not returned.
+        # If it has a source line, it was raised inside the activity, so the activity did not return.
         done = wait.rules.marks_done and not getattr(outcome, "where", "")
         if done and is_compensation(wait):
             return ActivityEnded(wait.path, wait.call, True, None, wait.attempt)
@@ -298,12 +298,14 @@ def attempted(
 
 
 def _marked(failure: Failure, *, done: bool) -> Failure:
-    """Return a ``BadResult`` that says whether its activity has done its work."""
+    """Record in a ``BadResult`` failure whether its activity did its work."""
     name, message, details, *rest = failure
     assert isinstance(details, dict)
     if done:
         return [name, message, {**details, "outcome": DONE}, *rest]
-    if details.get("outcome") == DONE:  # That of another run, which the activity has waited for.
+    if (
+        details.get("outcome") == DONE
+    ):  # The mark belongs to another run, which the activity awaited.
         return [name, message, {**details, "outcome": "unknown"}, *rest]
     return failure
 
@@ -311,7 +313,7 @@ def _marked(failure: Failure, *, done: bool) -> Failure:
 def unstorable(
     wait: ComputeWait, outcome: Value | BaseException, unfit: RaftoralError
 ) -> WorkflowFailed:
-    """Return the failure that is recorded in place of an outcome that no event can hold."""
+    """Return the failure to record instead of an outcome that cannot be stored in an event."""
     if not isinstance(outcome, BaseException):
         activity = wait.effect.call.activity
         return WorkflowFailed("BadResult", f"the result of {activity} cannot be stored: {unfit}")
@@ -322,7 +324,7 @@ def unstorable(
 
 
 def not_made(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
-    """Return the event that releases the claim of an attempt whose code never ran: no policy counts it."""
+    """Return the event that releases the claim of an attempt that never ran. Retry policies do not count it."""
     failure = failure_of(WorkflowFailed("NotStarted", reason))
     if wait.unsure:
         failure = still_unknown(failure, whatever=True)
@@ -330,23 +332,23 @@ def not_made(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
 
 
 def cut(wait: ComputeWait, now: Millis) -> AttemptFailed:
-    """Return the event of an attempt that its node had to stop: no policy counts it."""
+    """Return the event for an attempt that its node had to stop. Retry policies do not count it."""
     failure: Failure = ["Interrupted", "its node could not renew its permit", {}]
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
 
 
 STOPPED: Final[Failure] = ["Cancelled", "its branch was cancelled", {}]
-"""The failure of an attempt that ended because it was asked to."""
+"""The failure of an attempt that ended because it was cancelled."""
 
 
 def late(name: str, limit: timedelta) -> Failure:
-    """Return the failure of an attempt that had no result, or no heartbeat, within ``limit``."""
+    """Return the failure for an attempt that produced no result, or no heartbeat, within ``limit``."""
     what = "heartbeat" if name == "HeartbeatTimeout" else "result"
     return [name, f"no {what} within {format_span(limit)}", {}]
 
 
 def cancelled(wait: ComputeWait) -> ActivityEnded:
-    """Return the end of a step whose branch was cancelled before it had a result."""
+    """Return the final event for a step whose branch was cancelled before it had a result."""
     return _ended(wait, STOPPED, wait.unsure)
 
 
@@ -359,7 +361,7 @@ def _ended(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
     return ActivityEnded(wait.path, wait.call, False, told, wait.attempt)
 
 
-# ------------------------------------------------------------------ time, signals, requests
+# ------------------------------------------------------------------ timers, signals, updates
 def _timer(path: str, due: Millis | None) -> Decision:
     return Later() if due is None else Settle(TimerStarted(path, due))
 
@@ -397,7 +399,7 @@ def _update(wait: UpdateWait, facts: RunState) -> Decision:
 
 
 def _answered(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
-    """Return whether the handler takes a request, and its answer or its failure as stored."""
+    """Run the update's handler. Return whether it accepted, and its response or failure in stored form."""
     handler: Callable[[Any], Any] | None = wait.effect.handler
     values = wait.rules.values
     try:
@@ -421,7 +423,7 @@ def _noted(path: str, effect: Now | Random | Uuid, facts: RunState) -> ValueReco
 
 
 def _uuid(number: int) -> str:
-    """Return a random UUID (RFC 9562, version 4) made of 128 random bits."""
+    """Format 128 random bits as a UUID (RFC 9562, version 4)."""
     number = number & ~(0xF000 << 64) | 4 << 76
     number = number & ~(0xC000 << 48) | 0x8000 << 48
     text = f"{number:032x}"

@@ -1,8 +1,8 @@
-"""What an owner has proposed for one run and has not seen committed yet.
+"""Tracks the events that an owner has proposed for one run and that are not yet committed.
 
-Owns the order of those events, and the digest of the history as it will be with them. The rule it
-keeps: a settlement extends what is committed and in flight, nothing else; so once anything else takes
-a place in the history, all that is in flight is given up together.
+It keeps their order, and the digest that the history will have once they are appended. A settlement always
+extends the committed history plus the events in flight. So if any other event is committed, all events in flight
+are discarded together.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
 
 
 class InFlight:
-    """The events on their way into one history. Nothing else changes them."""
+    """The proposed, uncommitted events of one history."""
 
     __slots__ = ("_events", "_tip", "length", "round", "yielded")
 
     def __init__(self) -> None:
         self.round = 0
-        """Counts how often everything was given up; what comes of older rounds is ignored."""
+        """Incremented whenever the events are discarded. Responses from earlier rounds are ignored."""
         self.yielded = 0
-        """How many of the events were yielded by the code; the others are answers."""
+        """The number of events that the code yielded. The rest are answers."""
         self.length = 0
-        """How many of them will stand in the history; the others stand beside it."""
+        """The number of events that will be appended to the history. The rest are stored beside it."""
         self._events: list[tuple[bytes, str | None]] = []
         self._tip = b""
 
@@ -39,11 +39,11 @@ class InFlight:
         return len(self._events) > self.yielded
 
     def tip(self, chain: bytes) -> bytes:
-        """Return the digest that the next settlement extends; ``chain`` is that of the history."""
+        """Return the digest that the next settlement extends. ``chain`` is the committed history's digest."""
         return self._tip if self._events else chain
 
     def take_off(self, events: Sequence[tuple[bytes, str | None]], tip: bytes) -> None:
-        """Add proposed events behind ``tip``, each with the path that it answers, None if yielded."""
+        """Append proposed events after ``tip``. Each is paired with the path it answers, or None if yielded."""
         self._events += events
         more = []
         for data, path in events:
@@ -54,11 +54,11 @@ class InFlight:
         self._tip = chained(tip, more)
 
     def holds(self, data: bytes) -> bool:
-        """Return whether such an event is in flight."""
+        """Return whether this event is in flight."""
         return any(data == each for each, _ in self._events)
 
     def landed(self, data: bytes) -> tuple[bool, str | None]:
-        """Drop the oldest event if ``data`` is it; return whether it is, and the path it answers."""
+        """Remove the oldest event if it equals ``data``. Return whether it did, and the path that it answers."""
         if not self._events or self._events[0][0] != data:
             return False, None
         _, path = self._events.pop(0)
@@ -68,7 +68,7 @@ class InFlight:
         return True, path
 
     def give_up(self) -> None:
-        """Forget everything: it is to be proposed again, from where the history stands by then."""
+        """Discard all events and start a new round. The owner proposes them again from the current history."""
         self._events.clear()
         self.yielded = self.length = 0
         self.round += 1

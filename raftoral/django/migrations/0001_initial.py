@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """The first schema."""
+    """The initial schema."""
 
     initial = True
     operations = (

@@ -1,1 +1,1 @@
-"""The migrations of the table for results."""
+"""Migrations for the results table."""

@@ -1,6 +1,6 @@
-"""What a workflow may yield: descriptions of work, never the work itself.
+"""The effects that a workflow can yield. An effect describes work; it never performs it.
 
-The vocabulary of both front ends, one module a kind. Everything public is named here.
+Python and `.rwf` workflows use the same effects. Each kind has a module, and all public names are exported here.
 """
 
 from raftoral.replay.effects.activities import (

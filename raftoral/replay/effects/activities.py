@@ -1,4 +1,4 @@
-"""Activities: functions with effects on the world, and how often they are tried."""
+"""Activities, the functions that may have side effects, and their retry policies."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ S = TypeVar("S")
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """When a failed activity is attempted again.
+    """Decides whether and when a failed activity is retried.
 
-    ``attempts`` is the largest number of attempts, with the first one. The first pause is ``first``;
-    each further one is longer by ``factor_percent``, up to ``longest``, and random by up to
-    ``jitter_percent`` in both directions. ``only`` names the errors to retry on; if it is empty,
-    that is every error that is not in ``never``. Both match subclasses too, as ``except`` does.
+    ``attempts`` is the maximum number of attempts, including the first. The first retry is delayed by ``first``.
+    Each later delay is ``factor_percent`` percent of the previous one, up to ``longest``, and varies randomly by
+    up to ``jitter_percent`` in either direction. ``only`` names the errors to retry; if it is empty, all errors
+    are retried. Errors in ``never`` are not retried. Both match subclasses too, as ``except`` does.
     """
 
     attempts: int = 1
@@ -58,13 +58,13 @@ class RetryPolicy:
     never: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Turn classes and single names into tuples of names."""
+        """Normalize ``only`` and ``never`` to tuples of names."""
         if self.only != () or self.never != ():
             object.__setattr__(self, "only", error_names(self.only, "only"))
             object.__setattr__(self, "never", error_names(self.never, "never"))
 
     def pause_after(self, attempt: int, spread: int = 0) -> timedelta:
-        """Return the pause after failed attempt number ``attempt`` (from 1).
+        """Return the delay after failed attempt number ``attempt``, counted from 1.
 
         ``spread`` is the random jitter, from -jitter_percent to +jitter_percent.
         """
@@ -77,7 +77,7 @@ class RetryPolicy:
         return timedelta(milliseconds=min(millis, longest) * (100 + spread) // 100)
 
     def repeats(self, failure: str, attempt: int, classes: Sequence[str] = ()) -> bool:
-        """Return whether a failure of that name and ``classes`` in attempt number ``attempt`` is tried again."""
+        """Return whether to retry after attempt number ``attempt`` failed with this error name and ``classes``."""
         if attempt >= self.attempts or _matches(self.never, failure, classes):
             return False
         return not self.only or _matches(self.only, failure, classes)
@@ -90,7 +90,7 @@ _ALWAYS: Final = ("builtins.Exception", "builtins.BaseException")
 
 
 def error_names(given: ErrorFilter, option: str) -> tuple[str, ...]:
-    """Return a filter as names, those of classes with their modules; `UsageError` if it can match nothing."""
+    """Convert an error filter to names, qualifying classes by module. Raises `UsageError` for other values."""
     several = isinstance(given, Iterable) and not isinstance(given, str | type)
     names = []
     for each in cast("Iterable[object]", given if several else [given]):
@@ -104,13 +104,13 @@ def error_names(given: ErrorFilter, option: str) -> tuple[str, ...]:
 
 
 def _matches(names: Sequence[str], failure: str, classes: Sequence[str]) -> bool:
-    """Return whether one of ``names`` is the failure's own or that of one of its classes.
+    """Return whether any of ``names`` matches the failure's name or one of its classes.
 
-    A name with a module matches the classes of that module or package only.
+    A qualified name matches only classes of that module or package.
     """
     known = [each.rpartition(".") for each in (*(classes or _OF_FAILURES), *_ALWAYS)]
     if all(name != failure for _, _, name in known):
-        known.append(("", "", failure))  # A `WorkflowFailed` stands for any class of its name.
+        known.append(("", "", failure))  # A `WorkflowFailed` matches any class with its name.
     for wanted in names:
         package, _, own = wanted.rpartition(".")
         if wanted == failure or any(
@@ -122,10 +122,10 @@ def _matches(names: Sequence[str], failure: str, classes: Sequence[str]) -> bool
 
 
 class Activity(Generic[P, R]):
-    """A function that may do I/O, with its name in histories and `.rwf` files.
+    """A function that may do I/O, and the name that histories and `.rwf` files use for it.
 
-    With ``process`` it runs in its own process, so that long computations do not block the node. Its calls
-    wait in ``queue``, if there is one. In a class it binds ``self`` or ``cls`` as a method does.
+    With ``process`` it runs in a separate process, so that long computations do not block the node. If it has a
+    ``queue``, each call waits there for a permit. Inside a class it binds ``self`` or ``cls`` like a method.
     """
 
     def __init__(
@@ -148,10 +148,10 @@ class Activity(Generic[P, R]):
         self.__name__ = function.__name__
         self.__wrapped__ = function
         self._owner: type | None = None
-        """The class whose method it is, until it is bound."""
+        """The class that defines this method. None for a function, or once the method is bound."""
 
     def __set_name__(self, owner: type, _name: str) -> None:
-        """Become a method, unless the class only holds a function that takes no object."""
+        """Record the class if the function is a class method or its first parameter is ``self``."""
         function: Any = self.function
         if isinstance(function, classmethod) or (
             inspect.isfunction(function) and [*signature_of(function).parameters][:1] == ["self"]
@@ -167,8 +167,10 @@ class Activity(Generic[P, R]):
     @overload
     def __get__(self, instance: object, owner: type | None = None, /) -> Self: ...
     def __get__(self, instance: object, owner: type | None = None, /) -> Any:
-        """Return the activity of one object."""
-        if instance is owner:  # Before Python 3.13, `classmethod` asks what it decorates.
+        """Return the activity bound to an instance or a class."""
+        if (
+            instance is owner
+        ):  # Before Python 3.13, `classmethod` calls the wrapped object's `__get__`.
             return self._bound(MethodType(self.function, owner))
         if self._owner is None or (instance is None and not isinstance(self.function, classmethod)):
             return self
@@ -181,11 +183,11 @@ class Activity(Generic[P, R]):
         return bound
 
     def needs_object(self, args: tuple[Any, ...]) -> bool:
-        """Return whether this is a method that is not bound, and ``args`` do not start with its object."""
+        """Return whether this is an unbound method and ``args`` does not start with an instance."""
         return self._owner is not None and not (args and isinstance(args[0], self._owner))
 
     def check_process(self) -> None:
-        """Refuse ``process=True`` for the method of an object, which another process does not have."""
+        """Reject ``process=True`` on a bound method: the instance does not exist in another process."""
         if self.process and not isinstance(getattr(self.function, "__self__", type), type):
             raise UsageError(
                 f"activity {self.name}: another process does not have the object of this method; leave "
@@ -193,7 +195,7 @@ class Activity(Generic[P, R]):
             )
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function directly, as a test does."""
+        """Call the function directly, for example in a test."""
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
@@ -201,7 +203,7 @@ class Activity(Generic[P, R]):
 
 
 def as_bound(value: Any) -> Any:
-    """Return the activity of ``@classmethod @activity(...)``, which Python 3.13 binds as a plain method."""
+    """Return the bound activity for ``@classmethod @activity(...)``, which Python 3.13 binds as a plain method."""
     if type(value) is MethodType and isinstance(inner := value.__func__, Activity):
         return inner._bound(MethodType(inner.function, value.__self__))  # noqa: SLF001
     return value
@@ -210,14 +212,14 @@ def as_bound(value: Any) -> Any:
 def activity(
     name: str, *, process: bool = False, queue: Queue | str | None = None
 ) -> Callable[[Callable[P, R]], Activity[P, R]]:
-    """Make a function the activity called ``name``, for example ``@activity("payments.charge")``.
+    """Declare a function as the activity ``name``, for example ``@activity("payments.charge")``.
 
-    ``process`` is for long computations: each attempt runs in its own process. Arguments and result
-    are sent as stored values and converted to the types that the function declares. It must be a
-    plain function at the top level of a module, else this raises `UsageError`.
+    Use ``process`` for long computations: each attempt then runs in a separate process. The arguments and the
+    result are serialized, and converted to the types that the function declares. The function must be a
+    synchronous function at the top level of a module; otherwise this raises `UsageError`.
 
-    ``queue`` limits how many calls run in the whole cluster: a `Queue`, or the name of one that is
-    declared elsewhere. `Compute.queue` chooses another one for a call.
+    ``queue`` limits the calls across the whole cluster. It is a `Queue`, or the name of a queue that is declared
+    elsewhere. `Compute.queue` overrides it for a single call.
     """
 
     def wrap(function: Callable[P, R]) -> Activity[P, R]:
@@ -227,7 +229,7 @@ def activity(
 
 
 def _check_importable(name: str, function: Callable[..., Any]) -> None:
-    """Refuse what another process could not import by its name, or has no use for a process."""
+    """Reject a function that is async, or that another process could not import by name."""
     if inspect.iscoroutinefunction(function):
         raise UsageError(
             f"activity {name}: a coroutine function waits more than it computes; leave process=True "
@@ -241,14 +243,14 @@ def _check_importable(name: str, function: Callable[..., Any]) -> None:
         )
 
 
-# Not frozen, which would make each step pay three times as much for it.
+# Not frozen: every step creates one, and a frozen dataclass takes three times as long to construct.
 @dataclass(slots=True, unsafe_hash=True)
 class Invocation:
-    """What a `Compute` asks the owner to run: a name, arguments, and the function if it is known.
+    """The activity call that a `Compute` requests: a name, arguments, and the function if it is known.
 
-    ``process`` says that it is to run in a process of its own, ``place`` in which queue it waits. If the function is
-    an ``unbound`` method, it only declares the types: the registry has the one that is called. ``errors`` has the
-    names of the fields that a `.rwf` program declares for each error.
+    ``process`` runs the call in a separate process, and ``place`` selects its queue. If the function is an
+    ``unbound`` method, it only supplies the types, and the bound method in the registry is called. ``errors``
+    maps each error that a `.rwf` program declares to its field names.
     """
 
     activity: str
@@ -264,7 +266,7 @@ class Invocation:
 def invocation_of(
     fn: Callable[..., Any] | str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Invocation:
-    """Return what a `Compute` of this function asks for; `UsageError` for one without a name."""
+    """Build the `Invocation` of a function or an activity name. Raises `UsageError` if ``fn`` has no name."""
     named = tuple(sorted(kwargs.items())) if kwargs else ()
     if isinstance(fn, str):
         return Invocation(fn, args, named, None)
@@ -275,10 +277,10 @@ def invocation_of(
             fn.check_process()
         unbound = fn.needs_object(args)
         return Invocation(fn.name, args, named, fn.function, fn.process, fn.place, unbound)
-    fn = getattr(fn, ORIGINAL, fn)  # A workflow sees guarded copies of functions.
+    fn = getattr(fn, ORIGINAL, fn)  # Workflow code sees guarded copies of functions.
     name = getattr(fn, "__qualname__", None)
     if name is None:
-        # Its `repr` would hold an address of memory, which is another one on each node.
+        # We cannot use its `repr`: that contains a memory address, which differs between nodes.
         raise UsageError(f"{fn!r:.60} has no name: make it one with @activity(...)")
     code = getattr(fn, "__code__", None)
     if code is not None and code.co_flags & inspect.CO_GENERATOR:

@@ -1,8 +1,8 @@
-"""The root of all effects, and what their arguments have in common.
+"""The base class of all effects, and validation of their common arguments.
 
-Nothing here acts: an effect is a description, the interpreter compares it with the history or hands
-it to the owner of the run. `Effect[T]` iterates itself, so ``x = yield from Compute("x", f, 1)`` is
-typed exactly by mypy and pyright, and ``x = yield Compute("x", f, 1)`` runs the same (typed `Any`).
+An effect is only a description. The interpreter either matches it against the history or passes it to the run's
+owner. `Effect[T]` is iterable, so mypy and pyright infer the exact type of ``x = yield from Compute("x", f, 1)``.
+``x = yield Compute("x", f, 1)`` behaves the same, but has the type `Any`.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 Span: TypeAlias = timedelta | str
-"""A duration: a `timedelta`, or a text such as ``"250ms"`` or ``"1h30m"``."""
+"""A duration: a `timedelta`, or a string such as ``"250ms"`` or ``"1h30m"``."""
 
 KEY_LENGTH_MAX: Final = 200
 IDEMPOTENCY_KEY_LENGTH_MAX: Final = 1_000
 
 
 def as_span(value: Span) -> timedelta:
-    """Return ``value`` as a `timedelta`; `UsageError` for a text that names none."""
+    """Convert ``value`` to a `timedelta`. Raises `UsageError` if it is not a valid duration."""
     if isinstance(value, timedelta):
         return value
     if not isinstance(value, str):
@@ -40,16 +40,16 @@ def as_span(value: Span) -> timedelta:
 
 
 def is_key(key: str) -> bool:
-    """Return whether a text may stand in a path: not empty, no ``/``, at most 200 characters."""
+    """Return whether ``key`` is a valid path segment: 1 to 200 printable characters, without ``/``."""
     return 0 < len(key) <= KEY_LENGTH_MAX and "/" not in key and key.isprintable()
 
 
 ORIGINAL: Final = "__raftoral_original__"
-"""The attribute that leads from what stands in workflow code for a function or a class to that itself."""
+"""The attribute that points from a guarded function or class in workflow code to the original."""
 
 
 def declared(kind: Any) -> Any:
-    """Return the type that workflow code names: ``list[Path]``, where `Path` can only be named."""
+    """Replace the guarded classes in a type from workflow code, such as ``list[Path]``, with the originals."""
     kind = getattr(kind, ORIGINAL, kind)
     parts = typing.get_args(kind)
     real = tuple(declared(part) for part in parts)
@@ -60,7 +60,7 @@ def declared(kind: Any) -> Any:
 
 
 def check_key(key: str, what: str = "a step") -> str:
-    """Return ``key`` if `is_key` allows it; else raise `UsageError`."""
+    """Return ``key`` if `is_key` accepts it; otherwise raise `UsageError`."""
     if not is_key(key):
         raise UsageError(
             f"{key!r:.60} cannot name {what}: use 1 to {KEY_LENGTH_MAX} printable characters, no '/'"
@@ -69,7 +69,7 @@ def check_key(key: str, what: str = "a step") -> str:
 
 
 def check_idempotency_key(key: object) -> str:
-    """Return ``key`` if an activity can pass it on to another system; else raise `UsageError`."""
+    """Return ``key`` if it is a valid idempotency key; otherwise raise `UsageError`."""
     if not (
         isinstance(key, str) and 0 < len(key) <= IDEMPOTENCY_KEY_LENGTH_MAX and key.isprintable()
     ):
@@ -85,7 +85,7 @@ class Effect(Generic[T]):
     __slots__ = ()
 
     def __iter__(self) -> Generator[Effect[Any], Any, T]:
-        """Yield this effect once and return its answer (for ``yield from``)."""
+        """Yield this effect once and return its result, to support ``yield from``."""
         answer: T = yield self
         return answer
 
@@ -95,11 +95,11 @@ Flow: TypeAlias = Generator[Effect[Any], Any, R]
 
 
 Branch: TypeAlias = "Effect[R] | Flow[R]"
-"""What may run beside others: one effect, or a generator of effects."""
+"""A concurrent branch: a single effect, or a generator of effects."""
 
 
 def positive(limit: Span, what: str) -> timedelta:
-    """Return ``limit`` as a `timedelta` longer than nothing; ``what`` is named in the refusal."""
+    """Convert ``limit`` to a positive `timedelta`, or raise a `UsageError` that names ``what``."""
     span = as_span(limit)
     if span <= timedelta(0):
         raise UsageError(f"{what} is longer than nothing")

@@ -1,8 +1,8 @@
-"""Effects that run several branches at once: `Parallel`, `Race`, `ForEach`.
+"""Effects that run several branches concurrently: `Parallel`, `Race` and `ForEach`.
 
-A branch is one effect or a generator of effects; it has scopes of its own, may read what is around
-it and gives its result by returning. Only the order of the log decides which branch went first, not
-the event loop; so a group of branches replays equally everywhere.
+A branch is a single effect or a generator of effects. It has its own scopes, may read the variables around it,
+and returns its result. Branches are ordered by the log, never by the event loop, so they replay identically on
+every node.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ Maker: TypeAlias = "Callable[[], Flow[Any]]"
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a group of branches is: their segments of path, how each is begun, when it is over.
+    """Describes a group of branches: their path segments, how to start each, and when the group finishes.
 
-    An `ALL` group is answered with a map if it is ``named``, with a list if it is ``listed``, else
-    with a tuple. ``enough`` successes end a `BATCH`;
-    more than ``failures`` failures, or more than ``percent`` of all branches, end it too.
+    An `ALL` group returns a dict if it is ``named``, a list if it is ``listed``, and otherwise a tuple. A `BATCH`
+    finishes early after ``enough`` successes, or when more than ``failures`` branches, or more than ``percent``
+    percent of them, have failed.
     """
 
     key: str | None
@@ -57,7 +57,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Outcome(Generic[T]):
-    """How one branch ended: ``status`` is done, failed, cancelled or not begun."""
+    """The outcome of one branch. ``status`` is ``"done"``, ``"failed"``, ``"cancelled"`` or ``"not begun"``."""
 
     index: int
     name: str
@@ -68,32 +68,32 @@ class Outcome(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Outcomes(Generic[T]):
-    """How all branches ended, by index, where failures are allowed; ``reason`` is why the group ended.
+    """The outcomes of a group that tolerates failures, in branch order.
 
-    The reasons are ``"all completed"``, ``"enough successful"`` and ``"too many failures"``.
+    ``reason`` is why the group finished: ``"all completed"``, ``"enough successful"`` or ``"too many failures"``.
     """
 
     outcomes: tuple[Outcome[T], ...]
     reason: str
 
     def __iter__(self) -> Iterator[Outcome[T]]:
-        """Go through the outcomes by index."""
+        """Iterate over the outcomes in branch order."""
         return iter(self.outcomes)
 
     def __len__(self) -> int:
-        """Return how many branches there are, begun or not."""
+        """Return the number of branches, including those that never started."""
         return len(self.outcomes)
 
     def of(self, status: str) -> list[Outcome[T]]:
-        """Return the outcomes of that status, by index."""
+        """Return the outcomes with the given status, in branch order."""
         return [each for each in self.outcomes if each.status == status]
 
     def values(self) -> list[T]:
-        """Return the results of the branches that are done, by index."""
+        """Return the results of the successful branches, in branch order."""
         return [each.value for each in self.of(DONE)]  # type: ignore[misc]
 
     def errors(self) -> list[BaseException]:
-        """Return the errors of the branches that failed, by index."""
+        """Return the errors of the failed branches, in branch order."""
         return [each.error for each in self.of(FAILED) if each.error is not None]
 
     def raise_first(self) -> None:
@@ -104,7 +104,7 @@ class Outcomes(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Won(Generic[T]):
-    """The branch of a race that ended first."""
+    """The winner of a `Race`: the branch that finished first."""
 
     index: int
     name: str
@@ -112,14 +112,14 @@ class Won(Generic[T]):
 
 
 class Group(Effect[T]):
-    """A group of branches; see the classes below."""
+    """A group of concurrent branches; the base class of `Parallel`, `Race` and `ForEach`."""
 
     __slots__ = ("plan",)
 
     plan: Plan
 
     def limit(self, at_once: int) -> Group[T]:
-        """Return this effect with at most ``at_once`` branches running at the same time."""
+        """Return a copy that runs at most ``at_once`` branches at a time."""
         if at_once < 1:
             raise UsageError(f"at least one branch goes on at a time, not {at_once}")
         return _group(replace(self.plan, limit=at_once))
@@ -129,17 +129,17 @@ class Group(Effect[T]):
 
 
 class _Tolerant(Group[T], Generic[T, R]):
-    """What `Parallel` and `ForEach` have in common: ``R`` is what one branch results in."""
+    """The base class of `Parallel` and `ForEach`. ``R`` is the result type of one branch."""
 
     __slots__ = ()
 
     def tolerate(
         self, *, failures: int | None = None, percent: int | None = None
     ) -> Group[Outcomes[R]]:
-        """Return this effect, which then returns all outcomes, also those of failed branches.
+        """Return a copy that tolerates failed branches and returns `Outcomes`.
 
-        It ends early if more than ``failures`` branches fail, or more than ``percent`` of all;
-        without these limits it waits for every branch.
+        It finishes early if more than ``failures`` branches fail, or more than ``percent`` percent of them.
+        Without these limits it waits for every branch.
         """
         if failures is not None and failures < 0:
             raise UsageError(f"the number of tolerated failures is 0 or more, not {failures}")
@@ -150,9 +150,9 @@ class _Tolerant(Group[T], Generic[T, R]):
     def enough(
         self, successes: int, *, failures: int | None = None, percent: int | None = None
     ) -> Group[Outcomes[R]]:
-        """Return this effect, which then ends when ``successes`` branches have succeeded.
+        """Return a copy that finishes as soon as ``successes`` branches have succeeded.
 
-        It returns all outcomes, and cancels the other branches. ``failures`` and ``percent`` are as for `tolerate`.
+        It cancels the remaining branches and returns `Outcomes`. See `tolerate` for ``failures`` and ``percent``.
         """
         if successes < 1:
             raise UsageError(f"at least one success is enough, not {successes}")
@@ -161,11 +161,12 @@ class _Tolerant(Group[T], Generic[T, R]):
 
 
 class Parallel(_Tolerant[T, R], Generic[T, R]):
-    """Run all branches at the same time, and return their results.
+    """Run all branches concurrently and return their results.
 
-    ``Parallel("got", flight(), hotel())`` returns a tuple, ``Parallel("got", flight=flight(),
-    hotel=hotel())`` a map. The paths of the steps begin with ``got[0]`` and ``got/flight``. If a
-    branch fails, the others are cancelled; when they have ended, the error is raised.
+    ``Parallel("got", flight(), hotel())`` returns a tuple, and the paths of its steps start with ``got[0]`` and
+    ``got[1]``. ``Parallel("got", flight=flight(), hotel=hotel())`` returns a dict, and the paths start with
+    ``got/flight`` and ``got/hotel``. If a branch fails, the others are cancelled, and the error is raised once
+    they have finished.
     """
 
     __slots__ = ()
@@ -208,9 +209,9 @@ class Parallel(_Tolerant[T, R], Generic[T, R]):
 
 
 class Race(Group[Won[T]], Generic[T]):
-    """Run all branches at the same time; return the first that ends as `Won`, or raise its error.
+    """Run all branches concurrently. Return the first to finish as a `Won`, or raise its error.
 
-    The other branches are cancelled, and this waits until they have ended.
+    The other branches are cancelled, and the race waits for them to finish.
     """
 
     __slots__ = ()
@@ -236,13 +237,13 @@ class Race(Group[Won[T]], Generic[T]):
 
 
 class ForEach(_Tolerant[list[R], R], Generic[R]):
-    """Run ``body(item)`` for all items at the same time; return the results in the order of the items.
+    """Run ``body(item)`` concurrently for all items, and return the results in the order of the items.
 
-    ``by`` gives each item a name, so that the paths of its steps do not depend on the order:
-    with ``ForEach("pages", pages, fetch, by=lambda page: page.id)`` they start with ``pages[id]``.
+    ``by`` names each item, so that the paths of its steps do not depend on its position. With ``ForEach("pages",
+    pages, fetch, by=lambda page: page.id)`` they start with ``pages[id]``.
 
-    Up to 1,000 items run at once. With a ``limit`` there may be as many items as the history has room
-    for: 20,000 events, of which each step takes one.
+    At most 1,000 items can run concurrently. With a ``limit``, the number of items is bounded only by the
+    history, which holds 20,000 events, one per step.
     """
 
     __slots__ = ()

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class Cell(Generic[T]):
-    """A replicated variable: `value` is the last recorded value, `set` records another one."""
+    """The handle of a checkpoint. `value` is the last recorded value, and `set` records a new one."""
 
     __slots__ = ("declared", "kind", "path", "value")
 
@@ -25,7 +25,7 @@ class Cell(Generic[T]):
         self.kind = kind
 
     def get(self) -> T:
-        """Return the value last recorded."""
+        """Return the last recorded value."""
         return self.value
 
     def set(self, value: T) -> SetCell[T]:
@@ -37,14 +37,14 @@ class Cell(Generic[T]):
         return SetCell(self, change(self.value))
 
 
-# Not frozen: before Python 3.12 `Checkpoint[str | None](...)` could not be called then.
+# Not frozen: before Python 3.12, calling `Checkpoint[str | None](...)` fails on a frozen dataclass.
 @dataclass(slots=True)
 class Checkpoint(Effect[Cell[T]]):
-    """Create a replicated variable with its first value, and return its `Cell`.
+    """Create a replicated variable with an initial value, and return its `Cell`.
 
-    ``kind`` is the type of the value, if the value itself does not show it, for example
-    ``list[Item]`` for an empty list. To tell a type checker too, write ``Checkpoint[str | None]("by", None,
-    str | None)``.
+    ``kind`` is the type of the value. Pass it if the initial value does not determine the type, for example
+    ``list[Item]`` for an empty list. To inform a type checker too, write ``Checkpoint[str | None]("by", None, str
+    | None)``.
     """
 
     key: str
@@ -58,7 +58,7 @@ class Checkpoint(Effect[Cell[T]]):
 
 @dataclass(frozen=True, slots=True)
 class SetCell(Effect[None], Generic[T]):
-    """Record another value of a cell; made by `Cell.set`."""
+    """Record a new value for a checkpoint. Created by `Cell.set`."""
 
     cell: Cell[T]
     value: T

@@ -1,4 +1,4 @@
-"""Effects that run other workflows as runs of their own: `CallWorkflow`, `StartWorkflow`, and `ContinueAsNew` of this one."""
+"""Effects that start child runs (`CallWorkflow`, `StartWorkflow`) or restart the current run (`ContinueAsNew`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class _Child(Effect[T], Generic[T]):
-    """What `CallWorkflow` and `StartWorkflow` have in common; ``given`` is a list by position or a map by name."""
+    """The base class of `CallWorkflow` and `StartWorkflow`. ``given`` is the input, as a list or a dict."""
 
     __slots__ = ("closing", "given", "key", "name", "target", "version")
 
@@ -60,9 +60,9 @@ def _like(child: Any, **changes: Any) -> Any:
 class CallWorkflow(_Child[T], Generic[T]):
     """Run another workflow as a child, wait for it, and return its result.
 
-    ``CallWorkflow("receipt", receipt, order)``; its id is ``parent/generation/path``. By name the newest
-    version is used, unless `at` gives one. If the child fails, this raises its error. If this run
-    is cancelled, the child is cancelled too.
+    For example, ``CallWorkflow("receipt", receipt, order)``. The child's id is ``parent/generation/path``. If you
+    pass the workflow by name, the newest version runs, unless `at` selects one. If the child fails, its error is
+    raised here. If this run is cancelled, the child is cancelled too.
     """
 
     __slots__ = ()
@@ -87,14 +87,14 @@ class CallWorkflow(_Child[T], Generic[T]):
         self.closing = "cancel"
 
     def at(self, version: int) -> CallWorkflow[T]:
-        """Return this effect with the version of the child."""
+        """Return a copy that runs the given version of the child workflow."""
         return _like(self, version=_version(version))  # type: ignore[no-any-return]
 
 
 class StartWorkflow(_Child[str]):
     """Start another workflow as a child without waiting for it, and return its id.
 
-    When this run ends, the child continues, unless `on_close` says something else.
+    The child keeps running when this run ends, unless `on_close` sets another policy.
     """
 
     __slots__ = ()
@@ -112,11 +112,11 @@ class StartWorkflow(_Child[str]):
         self.closing = "abandon"
 
     def at(self, version: int) -> StartWorkflow:
-        """Return this effect with the version of the child."""
+        """Return a copy that runs the given version of the child workflow."""
         return _like(self, version=_version(version))  # type: ignore[no-any-return]
 
     def on_close(self, policy: str) -> StartWorkflow:
-        """Return this effect with a policy for the child when this run ends.
+        """Return a copy with a policy for what happens to the child when this run ends.
 
         ``policy`` is ``"abandon"``, ``"cancel"`` or ``"terminate"``.
         """
@@ -132,11 +132,11 @@ def _version(version: int) -> int:
 
 
 class ContinueAsNew(Effect[NoReturn]):
-    """Start the run again with a new input and an empty history, under the same id.
+    """Restart the run under the same id, with a new input and an empty history.
 
-    Signals that were not received are kept. Timers, callbacks and cells are dropped, and children
-    are closed by their policy. It ends the code, like ``return``, and is not allowed in a branch:
-    ``return (yield from ContinueAsNew(total))``.
+    Signals that have not been received are kept. Timers, callbacks and checkpoints are dropped, and children are
+    closed according to their policy. Like ``return``, it ends the workflow's code: write ``return (yield from
+    ContinueAsNew(total))``. It is not allowed inside a branch.
     """
 
     __slots__ = ("given", "newest")
@@ -148,7 +148,7 @@ class ContinueAsNew(Effect[NoReturn]):
         self.newest = False
 
     def on_newest(self) -> ContinueAsNew:
-        """Continue with the version that new runs take, if that accepts the input; else with this one."""
+        """Continue on the version that new runs use if it accepts the input, and otherwise on the current one."""
         self.newest = True
         return self
 

@@ -1,4 +1,4 @@
-"""`Compute`: have the owner of the run do work, once."""
+"""`Compute`, the effect that runs an activity on the run's owner."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class _Result:
-    """Stands for the result of the compensated step among the arguments of its compensation."""
+    """Placeholder for a step's result in the arguments of its compensation."""
 
     def __repr__(self) -> str:
         return "RESULT"
@@ -42,19 +42,21 @@ RESULT: Final[Any] = _Result()
 
 
 ONCE: Final = RetryPolicy()
-"""This very object says that no policy was chosen: one attempt, or many for a compensation."""
+"""Sentinel for "no policy chosen", compared by identity: one attempt, or unlimited for a compensation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """How a `Compute` is carried out. Spans are None where there is no limit.
+    """The execution options of a `Compute`. A duration of None means no limit.
 
-    ``within`` bounds one attempt, ``deadline`` all of them with the pauses between, ``heartbeat``
-    the silence of an attempt. ``once`` forbids a second attempt. ``token`` replaces the idempotency
-    key that the activity is handed. ``undo`` is what takes the step back, inside a `Saga`: a call,
-    or a function from the step's result to a `Compute`. ``outcome_of`` says that this is one more
-    attempt of the step at that path, behind so many, made until its outcome is known. ``place`` is where
-    each attempt waits for its permit, None for the queue of the activity.
+    - ``within`` limits one attempt, and ``deadline`` all attempts including the delays between them.
+    - ``heartbeat`` limits the time between two heartbeats.
+    - ``once`` forbids a second attempt.
+    - ``token`` overrides the activity's idempotency key.
+    - ``undo`` is the compensation inside a `Saga`: a call, or a function from the step's result to a `Compute`.
+    - ``outcome_of`` is the path of a step with an unknown outcome, and its number of attempts so far. This effect
+      repeats that step until the outcome is known.
+    - ``place`` is the queue in which each attempt waits for a permit. None selects the activity's own queue.
     """
 
     policy: RetryPolicy = ONCE
@@ -72,14 +74,15 @@ _NO_OPTIONS: Final = Options()
 
 
 class Compute(Effect[T]):
-    """Have the owner run an activity once; every node gets the recorded result.
+    """Run an activity on the run's owner and record its result, which every node then replays.
 
-    ``Compute("payment", charge, order, amount)``: key, function, its arguments. The function may
-    be plain (it runs in a thread) or async (it runs on the application's loop). The options are
-    methods that return a new effect. Fails with `WorkflowFailed` once no attempt is left.
+    The arguments are a key, the function and the function's arguments: ``Compute("payment", charge, order,
+    amount)``. A synchronous function runs in a thread, and an async function on the application's event loop. Set
+    options with the methods below, each of which returns a new effect. Raises `WorkflowFailed` when the last
+    attempt has failed.
 
-    The key names the step in the history. If it is None, the steps without one are counted, so another
-    such step before it changes its name.
+    The key names the step in the history. Steps whose key is None are numbered, so inserting an unnamed step
+    renames the ones after it.
     """
 
     __slots__ = ("call", "key", "options")
@@ -119,9 +122,9 @@ class Compute(Effect[T]):
         only: ErrorFilter = (),
         never: ErrorFilter = (),
     ) -> Compute[T]:
-        """Return this effect with up to ``attempts`` attempts; see `RetryPolicy`.
+        """Return a copy that makes up to ``attempts`` attempts; see `RetryPolicy`.
 
-        ``only`` and ``never`` take an exception class, its name, or several of these.
+        ``only`` and ``never`` accept an exception class, its name, or several of these.
         """
         if attempts < 1:
             raise UsageError(f"an activity is attempted at least once, not {attempts} times")
@@ -141,69 +144,69 @@ class Compute(Effect[T]):
         return self.with_policy(policy)
 
     def with_policy(self, policy: RetryPolicy) -> Compute[T]:
-        """Return this effect with the whole retry policy given."""
+        """Return a copy that uses the given retry policy."""
         return self._with(policy=policy)
 
     def timeout(self, limit: Span) -> Compute[T]:
-        """Return this effect with a limit for each attempt; a later one fails with ``Timeout``."""
+        """Return a copy with a time limit for each attempt. An attempt that exceeds it fails with ``Timeout``."""
         return self._with(within=positive(limit, "a timeout"))
 
     def deadline(self, limit: Span) -> Compute[T]:
-        """Return this effect with a limit for all attempts and the pauses between them.
+        """Return a copy with a total time limit for all attempts and the delays between them.
 
-        It fails with ``DeadlineExceeded`` then, also in the middle of an attempt.
+        When the limit is reached, the step fails with ``DeadlineExceeded``, even in the middle of an attempt.
         """
         return self._with(deadline=positive(limit, "a deadline"))
 
     def heartbeat(self, limit: Span) -> Compute[T]:
-        """Return this effect with a limit for the silence of an attempt.
+        """Return a copy with a limit on the time between two heartbeats of an attempt.
 
-        The activity calls ``current_attempt().heartbeat(details)``; after a longer silence the
-        attempt fails with ``HeartbeatTimeout``. The next attempt finds the last details in its
-        context.
+        The activity sends a heartbeat by calling ``current_attempt().heartbeat(details)``. If none arrives within
+        ``limit``, the attempt fails with ``HeartbeatTimeout``. The next attempt can read the last details from
+        its context.
         """
         return self._with(heartbeat=positive(limit, "a heartbeat"))
 
     def at_most_once(self) -> Compute[T]:
-        """Return this effect without a second attempt, even if the owner is lost.
+        """Return a copy that is never attempted twice, even if the owner is lost.
 
-        The attempt is recorded before it starts. If the owner is lost then, the step fails with
-        ``Interrupted``, since it is unknown how far it came. Only a `retry` that names this failure
-        (``only=("Interrupted",)``) makes another attempt, which is recorded first as well.
+        The attempt is recorded before it starts. If the owner is lost after that, the outcome is unknown and the
+        step fails with ``Interrupted``. Only a `retry` that names this failure (``only=("Interrupted",)``) makes
+        another attempt, which is also recorded first.
         """
         return self._with(once=True)
 
     def queue(
         self, queue: Queue | str, *, key: str | int = "", priority: int = PRIORITY
     ) -> Compute[T]:
-        """Return this effect with each attempt waiting in ``queue`` until its limits let it run.
+        """Return a copy whose attempts each wait in ``queue`` until its limits allow them to run.
 
-        ``key`` is what the queue counts by if it has a limit ``per_key``, such as a customer. ``priority`` is
-        from 1, which goes first, to 9. A timeout does not count the time of waiting, a deadline does.
+        ``key`` identifies what the queue's ``per_key`` limit applies to, such as a customer. ``priority`` ranges
+        from 1 (highest) to 9. Time spent in the queue counts toward a deadline, but not toward a timeout.
         """
         return self._with(place=place_in(queue, key, priority))
 
     def idempotency_key(self, key: str) -> Compute[T]:
-        """Return this effect with a key of your own for the activity, instead of run and path.
+        """Return a copy with a custom idempotency key, instead of the one derived from the run and the path.
 
-        It is any text of 1 to 1,000 printable characters.
+        The key is any string of 1 to 1,000 printable characters.
         """
         return self._with(token=check_idempotency_key(key))
 
     def compensate(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Compute[T]:
-        """Return this effect with the activity that compensates it, for the `Saga` around it.
+        """Return a copy with a compensating activity, which the enclosing `Saga` runs if it fails.
 
-        The arguments are fixed now; `RESULT` among them is replaced by this step's result. It is
-        attempted until it succeeds, or until ``raftoral skip`` ends it.
+        The arguments are fixed now, except that `RESULT` is replaced by this step's result. The compensation is
+        retried until it succeeds, or until ``raftoral skip`` abandons it.
         """
         return self._with(undo=invocation_of(fn, args, kwargs))
 
     def undone_by(self, make: Callable[[T], Compute[Any]]) -> Compute[T]:
-        """Return this effect with a compensation that is built from its result once it is done.
+        """Return a copy whose compensation is built from the step's result by calling ``make``.
 
-        ``make`` is pure; the retries and limits of the `Compute` that it returns are kept. One
-        without `retry` is attempted until it succeeds. If the step timed out, or its node was lost,
-        ``make`` is called later, once its outcome has been found out: bind the variables of a loop.
+        ``make`` must be pure. The `Compute` that it returns keeps its retry policy and limits; without `retry` it
+        is retried until it succeeds. If the step timed out or its node was lost, ``make`` is called later, once
+        the outcome is known, so bind any loop variables that it uses.
         """
         return self._with(undo=make)
 
@@ -225,7 +228,7 @@ class Compute(Effect[T]):
 
     @classmethod
     def of(cls, key: str | None, call: Invocation, options: Options | None = None) -> Compute[Any]:
-        """Return the effect that requests ``call``; for front ends and compensations."""
+        """Build the effect for an existing `Invocation`. Used by the front ends and for compensations."""
         other: Compute[Any] = Compute.__new__(Compute)
         other.key, other.call, other.options = key, call, options or Options()
         return other
@@ -237,7 +240,7 @@ class Compute(Effect[T]):
 def needs_result(undo: Invocation | Callable[[Any], Compute[Any]]) -> bool:
     """Return whether a compensation may read the result of its step.
 
-    A function does not if its code never mentions its first parameter, as in ``lambda _: Compute(...)``.
+    A function that never refers to its first parameter does not, as in ``lambda _: Compute(...)``.
     """
     if isinstance(undo, Invocation):
         return any(arg is RESULT for arg in (*undo.args, *dict(undo.kwargs).values()))
@@ -255,7 +258,7 @@ def needs_result(undo: Invocation | Callable[[Any], Compute[Any]]) -> bool:
 
 
 def undoing(undo: Invocation | Callable[[Any], Compute[Any]], result: object) -> Compute[Any]:
-    """Return the compensation of a step that is done, its result in its place."""
+    """Return the compensation for a completed step, with the step's result filled in."""
     if not isinstance(undo, Invocation):
         return undo(result)
     call = undo

@@ -1,4 +1,4 @@
-"""Workflow definitions in Python: a generator function under a name and a version."""
+"""Workflow definitions in Python: generator functions with a name and a version."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Query: TypeAlias = "Callable[[Mapping[str, Any]], Any]"
-"""A pure function from the committed cells of a run, by path, to an answer."""
+"""A pure function that computes a result from a run's committed checkpoints, keyed by path."""
 
 
 class Workflow(Generic[P, R]):
-    """A generator function under a name and a version; calling it makes the generator."""
+    """A generator function with a name and a version. Calling it creates the generator."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Workflow(Generic[P, R]):
         self.__wrapped__ = function
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Flow[R]:
-        """Return the generator of one run."""
+        """Create the generator for one run."""
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
@@ -74,7 +74,7 @@ class Workflow(Generic[P, R]):
 
 
 def _kept_ms(span: Span | None, what: str) -> int:
-    """Return a span in milliseconds, 0 for none."""
+    """Convert a retention period to milliseconds; 0 if it is None."""
     return 0 if span is None else max(1, millis_of(positive(span, what)))
 
 
@@ -90,23 +90,23 @@ def workflow(
     signals: Mapping[str, Any] | None = None,
     updates: Mapping[str, Any] | None = None,
 ) -> Callable[[Callable[P, Flow[R]]], Workflow[P, R]]:
-    """Make a generator function the workflow ``name`` of that version.
+    """Declare a generator function as version ``version`` of the workflow ``name``.
 
-    ``queries`` are pure functions of the run's committed cells (a map from path to value), which
-    any member of its group evaluates without running the workflow. ``search`` names the cells whose
-    values runs can be listed by.
+    ``queries`` are pure functions of the run's committed checkpoints (a mapping from path to value). Any member
+    of the run's group can evaluate them without running the workflow. ``search`` names the checkpoints by whose
+    values runs can be filtered.
 
-    What is sent to a run is refused if it does not match its type. The names and types of signals and updates are
-    read from the code: ``ReceiveSignal("approve", Approval)``. Where the code computes a name or a
-    type, ``signals={"approve": Approval}`` and ``updates`` say it; then any name that neither they nor
-    the code have is refused.
+    A signal or an update is rejected if its payload does not match its type. Names and types are read from the
+    code: ``ReceiveSignal("approve", Approval)``. If the code computes a name or a type, declare it with
+    ``signals={"approve": Approval}`` or ``updates``. Names that appear neither there nor in the code are then
+    rejected.
 
-    ``raises`` lists the exceptions by which the code ends a run on purpose, beside `WorkflowFailed`.
-    Any other one is a bug: the run is parked where it is, and resumes with amended code.
+    ``raises`` lists the exceptions, besides `WorkflowFailed`, that the code raises deliberately to fail a run.
+    Any other exception is treated as a bug: the run is parked, and resumes when the code is amended.
 
-    ``retention`` says how long the history and the result of a run are kept after its end,
-    ``id_retention`` for how long no other run can have its id, which is never less. Without them it
-    is as the node says that starts the run: 7 and 30 days by default.
+    ``retention`` is how long a run's history and result are kept after it ends. ``id_retention`` is how long its
+    id stays reserved, which is never shorter. Both default to the settings of the node that starts the run,
+    normally 7 and 30 days.
     """
 
     def wrap(function: Callable[P, Flow[R]]) -> Workflow[P, R]:

@@ -1,4 +1,4 @@
-"""Queues: limits for calls that many runs make, in the whole cluster."""
+"""Queues: cluster-wide limits on the activity calls of many runs."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from raftoral.replay.effects.base import KEY_LENGTH_MAX, Span, as_span, check_ke
 from raftoral.values import millis_of
 
 NO_LIMIT: Final = 2**31
-"""Stands for "as many as there are"; nothing comes near it."""
+"""Represents "unlimited". No real count comes close to it."""
 
 RATE_MAX: Final = 10_000
-"""How many begins a rate may allow in its time: the group remembers when each of them was."""
+"""The maximum number of starts per rate period. The group stores a timestamp for each start."""
 
 PRIORITY: Final = 5
 PRIORITY_LAST: Final = 9
-"""Priorities are from 1, which goes first, to 9."""
+"""Priorities range from 1 (highest) to 9."""
 
 
 class Limits(NamedTuple):
-    """What a queue allows: see `Queue`. ``per`` are milliseconds."""
+    """The limits of a queue in stored form; see `Queue`. ``per`` is in milliseconds."""
 
     concurrency: int = NO_LIMIT
     rate: int = NO_LIMIT
@@ -36,7 +36,7 @@ class Limits(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Limits:
-        """Return the limits that `str` has written; `UsageError` for another text."""
+        """Parse the output of ``str(limits)``. Raises `UsageError` for any other string."""
         try:
             concurrency, rate, per, per_key = map(int, text.split(","))
         except ValueError:
@@ -46,7 +46,7 @@ class Limits(NamedTuple):
         return limits
 
     def check(self) -> None:
-        """Raise `UsageError` for limits that cannot be kept."""
+        """Raise `UsageError` if a limit is invalid."""
         if any(type(each) is not int for each in self):
             raise UsageError("the limits of a queue are whole numbers, or None")
         if not 0 <= self.concurrency <= NO_LIMIT:
@@ -61,15 +61,15 @@ class Limits(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """Limits for all calls in the cluster that wait in the queue ``name``.
+    """Cluster-wide limits for all calls in the queue ``name``.
 
-    ``Queue("emails", concurrency=10, rate=100, per="1m", per_key=1)``: at most 10 calls run at once, 100
-    start in any minute, and 1 runs for each key, such as a customer. None: no such limit. An
-    activity gets its queue by ``@activity("send", queue=emails)``, one call by
-    ``Compute("mail", send, order).queue(emails, key=order.customer)``.
+    With ``Queue("emails", concurrency=10, rate=100, per="1m", per_key=1)``, at most 10 calls run concurrently, at
+    most 100 start in any minute, and only 1 runs for each key, such as a customer. None means no limit. Assign a
+    queue to an activity with ``@activity("send", queue=emails)``, or to a single call with ``Compute("mail",
+    send, order).queue(emails, key=order.customer)``.
 
-    What is set while the cluster runs (`raftoral queues set`) holds until the code declares other limits than
-    before. `UsageError` for invalid limits.
+    Limits that an operator sets with `raftoral queues set` apply until the limits declared in the code change.
+    Raises `UsageError` for invalid limits.
     """
 
     name: str
@@ -85,16 +85,16 @@ class Queue:
 
     @property
     def limits(self) -> Limits:
-        """Return the limits as they are stored."""
+        """The limits in stored form."""
         counts = (self.concurrency, self.rate, self.per_key)
         concurrency, rate, per_key = (NO_LIMIT if each is None else each for each in counts)
         return Limits(concurrency, rate, Millis(millis_of(as_span(self.per))), per_key)
 
 
 class Place(NamedTuple):
-    """Where a call waits until it may run: in which queue, for which key, how urgently.
+    """The queue, key and priority with which a call waits for its permit.
 
-    ``declared`` is the queue with its limits, if the code has them there.
+    ``declared`` is the `Queue` object, if the code passed one instead of a name.
     """
 
     queue: str
@@ -104,14 +104,14 @@ class Place(NamedTuple):
 
 
 def queue_key(key: str) -> str:
-    """Return what a queue counts by for any text: the text, or the digest of a long or unprintable one."""
+    """Return the stored form of a queue key: the key itself, or its digest if it is long or unprintable."""
     if len(key) <= KEY_LENGTH_MAX and key.isprintable():
         return key
     return f"sha256:{sha256(key.encode(errors='surrogatepass')).hexdigest()}"
 
 
 def place_in(queue: Queue | str, key: object = "", priority: int = PRIORITY) -> Place:
-    """Return a place in a queue; `UsageError` for a key or a priority that there is not."""
+    """Build a `Place`. Raises `UsageError` for an invalid key or priority."""
     if isinstance(key, bool) or not isinstance(key, str | int):
         raise UsageError(f"the key of a queue is a text or a whole number, not {key!r:.60}")
     if type(priority) is not int or not 1 <= priority <= PRIORITY_LAST:

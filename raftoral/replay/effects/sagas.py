@@ -1,9 +1,8 @@
-"""`Saga`: steps that are taken back, newest first, when what is around them fails.
+"""Sagas: blocks whose steps are compensated, newest first, if the block fails.
 
-Pure bookkeeping on top of the other effects. The interpreter notes each `Compute` with a compensation
-in the innermost saga around it, in the order of the log, if it is done or may be. Each of them is taken
-back by a branch of its own: so a compensation that fails again and again is tried until it succeeds,
-and the older ones do not wait for it.
+This is pure bookkeeping on top of the other effects. When a `Compute` with a compensation completes, or may have
+completed, the interpreter records it in the innermost saga, in log order. Each compensation runs in its own
+branch, so one that keeps failing can be retried until it succeeds without blocking the older ones.
 """
 
 from __future__ import annotations
@@ -27,29 +26,29 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 UNDO: Final = "undo/"
-"""What the path of a compensation begins with; behind it is that of the step."""
+"""Prefix of a compensation's path. The path of the compensated step follows it."""
 
 OUTCOME: Final = "#outcome"
-"""How the path ends of a step that finds out whether another one was done."""
+"""Path suffix of a step that determines whether another step took effect."""
 
 UNKNOWN: Final = "OutcomeUnknown"
-"""The failure to take back a step that may have been done, and must not be attempted again."""
+"""The failure when a step may have taken effect but can be neither repeated nor compensated."""
 
 DONE: Final = "done"
-"""The ``outcome`` in the details of a ``BadResult`` whose activity has returned."""
+"""The ``outcome`` in the details of a ``BadResult`` whose activity returned normally."""
 
 PATIENCE: Final = 3
-"""After how many failed attempts of a compensation older ones, and the winner of a race, go on."""
+"""After this many failed attempts, a compensation stops blocking older ones and the winner of a race."""
 
 UNTIL_DONE: Final = RetryPolicy(attempts=INT_MAX)
-"""How a compensation is repeated that has no policy of its own: pauses grow to a minute."""
+"""The default retry policy of compensations: unlimited attempts, with delays that grow to a minute."""
 
 
 class TakeBack(Effect[None]):
-    """Take back the step at ``path``; answered once that is over, or has failed `PATIENCE` times.
+    """Compensate the step at ``path``. Returns when the compensation ends or has failed `PATIENCE` times.
 
-    When it is ``over``, ``error`` says why the step could not be taken back. The branch that asked
-    leaves it ``alone`` if it goes on before that; then the end of the run waits for it.
+    Once ``over`` is set, ``error`` holds the reason if the compensation failed. ``alone`` is set if the
+    requesting branch continues before then; the run then waits for the compensation before it ends.
     """
 
     __slots__ = ("alone", "compensation", "error", "in_turn", "over", "path")
@@ -64,7 +63,7 @@ class TakeBack(Effect[None]):
         self.error: BaseException | None = None
 
     def flow(self) -> Flow[None]:
-        """Run the compensation, at `UNDO` and the path of the step."""
+        """Run the compensation, at the step's path prefixed with `UNDO`."""
         *inside, key = f"{UNDO}{self.path}".split("/")
         current_scopes.get().moved(inside)
         if isinstance(self.compensation, Doubt):
@@ -80,13 +79,13 @@ class TakeBack(Effect[None]):
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """A step that may have worked, though it ended in ``failure``."""
+    """A step that ended with ``failure`` but may have taken effect."""
 
     step: Compute[Any]
     failure: WorkflowFailed
 
     def found_out(self, path: str, key: str) -> Flow[Compute[Any] | None]:
-        """Attempt the step again, with its idempotency key; return its compensation if it worked."""
+        """Repeat the step with the same idempotency key. Return its compensation if it took effect."""
         options, undo = self.step.options, self.step.options.undo
         assert undo is not None, "a step without a compensation is not in doubt"
         if is_done(self.failure):
@@ -105,20 +104,20 @@ class Doubt:
         try:
             result = yield from Compute.of(key, self.step.call, again)
         except WorkflowFailed as failure:
-            # Any other failure says that it has not worked.
+            # Any other failure means that the step had no effect.
             return _without_result(undo, failure) if is_done(failure) else None
         return undoing(undo, result)
 
 
 def is_done(failure: WorkflowFailed) -> bool:
-    """Return whether a step has done its work, and failed only because its result cannot be stored."""
+    """Return whether a step did its work and failed only because its result could not be stored."""
     return failure.name == "BadResult" and failure.details.get("outcome") == DONE
 
 
 def _without_result(
     undo: Invocation | Callable[[Any], Compute[Any]], failure: WorkflowFailed
 ) -> Compute[Any]:
-    """Return the compensation of a step whose result is lost, or raise that it needs the result."""
+    """Return the compensation for a step whose result was lost. Raises `WorkflowFailed` if it needs the result."""
     if needs_result(undo):
         raise WorkflowFailed(
             UNKNOWN,
@@ -129,7 +128,7 @@ def _without_result(
 
 
 class TakenBack(Effect[None]):
-    """Wait until these steps are taken back, unless the branch was cancelled: it leaves them alone."""
+    """Wait for these compensations to end. A cancelled branch does not wait and leaves them running."""
 
     __slots__ = ("steps",)
 
@@ -138,12 +137,12 @@ class TakenBack(Effect[None]):
 
     @property
     def over(self) -> bool:
-        """Return whether nothing is left to wait for."""
+        """Whether all the compensations have ended."""
         return all(step.over for step in self.steps)
 
 
 class CompensationFailed(WorkflowFailed):
-    """Some steps could not be taken back; ``cause`` is why they were to be, None if on purpose."""
+    """Some compensations failed. ``cause`` is the error that triggered them, or None after `undo_now`."""
 
     def __init__(self, steps: Iterable[TakeBack], cause: BaseException | None) -> None:
         self.steps = [step for step in steps if step.error is not None]
@@ -160,7 +159,7 @@ class CompensationFailed(WorkflowFailed):
 
 
 def not_undone(failure: BaseException, error: BaseException | None) -> BaseException:
-    """Return the ``failure`` of a branch to take back what it had done, where it hides ``error``."""
+    """Merge a branch's failure to compensate with the ``error`` that it would otherwise hide."""
     steps: list[TakeBack] = []
     inner: BaseException | None = failure
     for each in (failure, error):
@@ -172,10 +171,10 @@ def not_undone(failure: BaseException, error: BaseException | None) -> BaseExcep
 
 
 def remaining(error: BaseException | None, failed: Iterable[TakeBack]) -> BaseException | None:
-    """Return what a run ends with: what it raised, and what was left alone and ``failed`` since.
+    """Return a run's final error, from the ``error`` that it raised and the detached compensations that ``failed``.
 
-    Compensations that failed and were made up for later no longer count; then it ends with what
-    they were the consequence of.
+    A compensation that failed but succeeded later no longer counts. The run then ends with the error that
+    triggered the compensation.
     """
     while isinstance(error, CompensationFailed):
         if any(step.error is not None for step in error.steps):
@@ -198,20 +197,20 @@ def _named(cause: BaseException) -> str:
 
 @dataclass(slots=True)
 class Undo:
-    """What a saga has to take back, in the order in which it was done. ``outer`` is the saga around it."""
+    """The compensations of one saga, in the order in which their steps ended. ``outer`` is the enclosing saga."""
 
     outer: Undo | None = None
     entries: list[TakeBack] = field(default_factory=list)
 
     def add(self, path: str, compensation: Compute[Any] | Doubt) -> None:
-        """Note how the step at ``path`` is taken back, or that it may have to be."""
+        """Record the compensation for the step at ``path``, or a `Doubt` if the step's outcome is unknown."""
         self.entries.append(TakeBack(path, compensation))
 
     def run(self, cause: BaseException | None = None) -> Flow[None]:
-        """Take the steps back, newest first, and forget them; ``cause`` is why.
+        """Run and remove the compensations, newest first. ``cause`` is the error that triggered them.
 
-        A cancellation waits until all are begun. One that fails does not keep the others from
-        running; afterwards `CompensationFailed` is raised.
+        Cancellation is deferred until all of them have started. A failed compensation does not stop the others;
+        `CompensationFailed` is raised at the end.
         """
         scopes = current_scopes.get()
         scopes.shield += 1
@@ -230,7 +229,7 @@ class Undo:
 
 
 class Broken(Effect[None]):
-    """The code has a bug here: the run stands still until it is cancelled, or has other code."""
+    """Marks a bug in the workflow's code. The run stops here until it is cancelled or its code is replaced."""
 
     __slots__ = ("error",)
 
@@ -239,11 +238,11 @@ class Broken(Effect[None]):
 
 
 class Saga(Effect[T], Generic[T]):
-    """Run ``body``; if it fails or is cancelled, run the compensations of its completed steps.
+    """Run ``body``. If it fails or is cancelled, run the compensations of its completed steps.
 
-    ``result = yield from Saga(book(trip))``, where ``book`` yields computes with ``.compensate(...)``.
-    They run newest first; then the error is raised again. When a saga inside another one succeeds,
-    the outer one can still compensate its steps.
+    Write ``result = yield from Saga(book(trip))``, where ``book`` yields `Compute` effects with
+    ``.compensate(...)``. The compensations run newest first, and then the error is re-raised. After a nested saga
+    succeeds, the outer saga can still compensate its steps.
     """
 
     __slots__ = ("_body",)
@@ -254,7 +253,7 @@ class Saga(Effect[T], Generic[T]):
         self._body = body
 
     def __iter__(self) -> Generator[Effect[Any], Any, T]:
-        """Run the body here; ``yield from`` is the only way to run a saga."""
+        """Run the body inline. A saga can only be run with ``yield from``."""
         scopes = current_scopes.get(None)
         if scopes is None:
             raise UsageError("a saga belongs inside a workflow")
@@ -265,7 +264,7 @@ class Saga(Effect[T], Generic[T]):
         except (Exception, Cancelled) as error:
             cause: BaseException = error
             if scopes.is_bug(error):
-                # Nothing is taken back for a bug: only a cancellation goes on from here.
+                # A bug triggers no compensation. Only a cancellation continues from here.
                 try:
                     yield from Broken(error)
                 except Cancelled as cancelled:

@@ -1,4 +1,4 @@
-"""Scopes: where in a run a step is, which makes its path."""
+"""Scopes: the nested names from which the path of a step is built."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Scopes:
-    """The scopes that one branch of a run has open, and the counters of its unnamed steps."""
+    """The open scopes of one branch of a run, and the counters for its unnamed steps."""
 
     __slots__ = ("_counters", "_open", "is_bug", "run_id", "shield", "undo")
 
@@ -24,20 +24,20 @@ class Scopes:
         self._open: list[str] = list(inside)
         self._counters: dict[str, int] = {}
         self.undo = undo
-        """What the innermost saga around the code has to undo; None outside of any."""
+        """The compensations of the innermost enclosing saga. None outside a saga."""
         self.run_id = ""
-        """The run of these scopes; set at the root, for front ends that show it to the code."""
+        """The id of the run. Set on the root scopes, for front ends that expose it to the code."""
         self.shield = 0
-        """How many compensations are under way: a cancellation waits until they are through."""
+        """The number of sagas that are compensating. Cancellation is deferred while this is positive."""
         self.is_bug: Callable[[BaseException], bool] = lambda _error: False
-        """Returns whether the code did not mean to raise an exception; the interpreter sets it."""
+        """Returns whether an exception is a bug rather than a deliberate failure. Set by the interpreter."""
 
     def path(self, key: str) -> str:
-        """Return the path of a named step here."""
+        """Return the path of the step ``key`` in the current scope."""
         return "/".join((*self._open, key)) if self._open else key
 
     def unnamed(self, kind: str) -> str:
-        """Return the path of the next unnamed step of that kind here, for example ``sleep#0``."""
+        """Return the path of the next unnamed step of this kind in the current scope, such as ``sleep#0``."""
         stem = self.path(kind)
         count = self._counters.get(stem, 0)
         self._counters[stem] = count + 1
@@ -52,24 +52,24 @@ class Scopes:
         self._open.pop()
 
     def moved(self, to: Sequence[str]) -> list[str]:
-        """Put the steps that follow under the scopes ``to``; return where they were, to move back."""
+        """Replace the open scopes with ``to``. Return the previous ones, so that the caller can restore them."""
         before, self._open = self._open, list(to)
         return before
 
     def within(self, key: str, segment: str) -> tuple[str, ...]:
-        """Return the scopes of a branch: of group ``key`` here, ``segment`` as it is in its path."""
+        """Return the scopes for the branch with path segment ``segment`` in the group ``key``."""
         if segment.startswith("["):
             return (*self._open, key + segment)
         return (*self._open, key, segment)
 
 
 current_scopes: ContextVar[Scopes] = ContextVar("current_scopes")
-"""The scopes of the generator that is being advanced right now; the interpreter sets it."""
+"""The scopes of the generator that is currently running. Set by the interpreter."""
 
 
 @dataclass(slots=True)
 class scope:  # noqa: N801 - reads as a statement: `with scope("page-3"):`
-    """Give the steps inside a name of their own: ``with scope(f"page-{n}"): ...`` in a loop."""
+    """Prefix the paths of the steps in a block, for example ``with scope(f"page-{n}"): ...`` in a loop."""
 
     name: str
     _scopes: Scopes | None = field(default=None, init=False, repr=False)

@@ -29,7 +29,7 @@ class Sleep(Effect[None]):
 
 @dataclass(frozen=True, slots=True)
 class SleepUntil(Effect[None]):
-    """Wait until a time, which needs a time zone. A time in the past does not wait."""
+    """Wait until a point in time, which must have a time zone. Returns immediately for a time in the past."""
 
     until: datetime
     key: str | None = None
@@ -42,8 +42,8 @@ class SleepUntil(Effect[None]):
 class ReceiveSignal(Effect[T]):
     """Wait for the next signal with this name, and return its payload.
 
-    Signals that came earlier are kept, and received in their order. ``ReceiveSignal("approve",
-    Approval)`` returns an ``Approval``. With `timeout` it returns None if no signal comes in time.
+    Signals that arrived earlier are buffered and received in order. ``ReceiveSignal("approve", Approval)``
+    returns an ``Approval``. With `timeout`, it returns None if no signal arrives in time.
     """
 
     __slots__ = ("key", "kind", "name", "within")
@@ -59,9 +59,9 @@ class ReceiveSignal(Effect[T]):
         self.key: str | None = None
 
     def timeout(self, limit: Span) -> ReceiveSignal[T | None]:
-        """Return this effect with a time limit, after which it returns None.
+        """Return a copy that returns None if no signal arrives within ``limit``.
 
-        With a limit of zero or less it only receives a signal that has already arrived.
+        With a limit of zero or less, it only receives a signal that has already arrived.
         """
         other: ReceiveSignal[T | None] = ReceiveSignal.__new__(ReceiveSignal)
         other.name, other.kind, other.key = self.name, self.kind, self.key
@@ -75,8 +75,8 @@ class ReceiveSignal(Effect[T]):
 class Update(Effect[T]):
     """Wait for the next update with this name, respond to its sender, and return its value.
 
-    ``Update("add", Item, check)``: ``check`` is a pure function of the value, an ``Item``. The sender
-    gets what it returns. If it raises, the update is rejected and the run continues to wait.
+    In ``Update("add", Item, check)``, the handler ``check`` is a pure function of the value, an ``Item``. Its
+    return value is the response to the sender. If it raises, the update is rejected and the run keeps waiting.
     """
 
     __slots__ = ("handler", "key", "kind", "name")
@@ -102,14 +102,14 @@ class Update(Effect[T]):
 
 
 class Callback(Effect["Pending[T]"], Generic[T]):
-    """Create a step that an external system completes; returns a `Pending` with its token.
+    """Create a step that an external system completes, and return a `Pending` with its token.
 
-    Send ``pending.token`` to that system in an activity, then wait for the result:
-    ``value = yield from pending.wait()``. With `timeout` the wait fails with ``Timeout`` after that
-    time; with `heartbeat` it fails with ``HeartbeatTimeout`` if no heartbeat comes for that long.
+    Send ``pending.token`` to that system from an activity, then wait for the result with ``value = yield from
+    pending.wait()``. The wait fails with ``Timeout`` when the `timeout` expires, and with ``HeartbeatTimeout`` if
+    no heartbeat arrives within the `heartbeat` limit.
 
-    Histories and exports hold the token without its secret. What the workflow itself shows of it is
-    shown as it is: in a query, a searched cell, a log line, a result.
+    Histories and exports show the token without its secret. The token is not redacted if the workflow itself
+    exposes it in a query, a searchable checkpoint, a log line or its result.
     """
 
     __slots__ = ("beat", "key", "kind", "within")
@@ -125,11 +125,11 @@ class Callback(Effect["Pending[T]"], Generic[T]):
         self.beat: timedelta | None = None
 
     def timeout(self, limit: Span) -> Callback[T]:
-        """Return this effect with a limit for the time until the result."""
+        """Return a copy with a time limit for the result to arrive."""
         return self._copy(positive(limit, "a timeout"), self.beat)
 
     def heartbeat(self, limit: Span) -> Callback[T]:
-        """Return this effect with a limit for the time between two heartbeats."""
+        """Return a copy with a limit on the time between two heartbeats."""
         return self._copy(self.within, positive(limit, "a heartbeat"))
 
     def _copy(self, within: timedelta | None, beat: timedelta | None) -> Callback[T]:
@@ -143,7 +143,7 @@ class Callback(Effect["Pending[T]"], Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Pending(Generic[T]):
-    """A callback that has no result yet; its ``token`` gives the right to complete it."""
+    """A callback that has no result yet. Anyone who has its ``token`` can complete it."""
 
     path: str
     token: str
@@ -156,33 +156,33 @@ class Pending(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class AwaitCallback(Effect[T], Generic[T]):
-    """Wait until a callback is completed; made by `Pending.wait`."""
+    """Wait until a callback is completed. Created by `Pending.wait`."""
 
     pending: Pending[T]
 
 
 @dataclass(frozen=True, slots=True)
 class Log(Effect[None]):
-    """Write a line to the history and to the log of the node, once; a replay does not repeat it."""
+    """Write a line to the history and to the node's log. A replay does not write it again."""
 
     text: str
     key: str | None = None
 
 
-# ------------------------------------------------------------------ what only the owner knows
+# ------------------------------------------------------------------ nondeterministic values
 INT_END: Final = 2**63
 
 
 @dataclass(frozen=True, slots=True)
 class Now(Effect[datetime]):
-    """Return the current time: a datetime in UTC. It is recorded, so a replay gets the same one."""
+    """Return the current time as a UTC datetime. It is recorded, so a replay returns the same time."""
 
     key: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Random(Effect[int]):
-    """Return a random number from 0 to ``below`` - 1. It is recorded, so a replay gets the same one."""
+    """Return a random integer from 0 to ``below`` - 1. It is recorded, so a replay returns the same number."""
 
     below: int = INT_END
     key: str | None = None
@@ -194,13 +194,13 @@ class Random(Effect[int]):
 
 @dataclass(frozen=True, slots=True)
 class Uuid(Effect[str]):
-    """Return a random UUID as text. It is recorded, so a replay gets the same one."""
+    """Return a random UUID as a string. It is recorded, so a replay returns the same UUID."""
 
     key: str | None = None
 
 
 def renamed(effect: Effect[T], key: str) -> Effect[T]:
-    """Return ``effect`` under another key; for front ends that name steps by their binding."""
+    """Return a copy of ``effect`` with another key, for front ends that name steps after their variables."""
     check_key(key)
     if isinstance(effect, (Sleep, SleepUntil, Log, Now, Random, Uuid)):
         return cast("Effect[T]", replace(effect, key=key))

@@ -1,1 +1,1 @@
-"""What every feature needs: routing to groups, subscriptions, encryption of values, background tasks."""
+"""Services that all features share: routing to groups, subscriptions, encryption and background tasks."""

@@ -1,7 +1,7 @@
-"""Admission control: bounds the requests that are inside a node's loop at once.
+"""Admission control: limits the number of concurrent requests on a node's loop.
 
-That loop also sends the heartbeats and settles the steps, so a burst has to wait before it, on the caller's side.
-A request's timeout starts only when it is admitted. Callers may be on any thread and loop.
+That loop also sends heartbeats and settles steps, so a burst of requests must wait outside it, on the caller's
+side. A request's timeout starts only when it is admitted. Callers may be on any thread and loop.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from typing import Final
 from raftoral.errors import Unavailable
 
 ADMITTED_MAX: Final = 256
-"""How many requests of one lane are in progress at once."""
+"""The maximum number of concurrent requests in one lane."""
 
 WAITING_MAX: Final = 10_000
-"""With so many waiting, a lane refuses requests from the network."""
+"""A lane rejects requests from the network once this many are waiting."""
 
 WORK: Final = "work"
 CONTROL: Final = "control"
 READ: Final = "read"
 
 current_ticket: Final[ContextVar[Ticket | None]] = ContextVar("current_ticket", default=None)
-"""Inside a handler: the admission of its request."""
+"""The ticket of the request that the current handler is serving."""
 
 
 class Ticket:
-    """One request's place in a lane, first in its queue and then among the admitted."""
+    """One request's slot in a lane, whether it is still waiting or already admitted."""
 
     __slots__ = ("lane", "turn")
 
@@ -38,7 +38,7 @@ class Ticket:
         self.turn: asyncio.Future[None] | None = None
 
     def release(self) -> None:
-        """Give the place up; a second call does nothing."""
+        """Release the slot. Idempotent."""
         self.lane.release(self)
 
 
@@ -55,11 +55,14 @@ class Lane:
 
     @property
     def waiting(self) -> int:
-        """How many requests wait for admission."""
+        """The number of requests that are waiting for admission."""
         return len(self._waiting)
 
     async def admit(self, *, may_refuse: bool = False) -> Ticket:
-        """Wait for a place, which the caller must release. With ``may_refuse``, a full queue is `Unavailable`."""
+        """Wait for a slot, which the caller must release.
+
+        With ``may_refuse``, raises `Unavailable` if too many requests are waiting.
+        """
         ticket = Ticket(self)
         with self._lock:
             if len(self._admitted) < self._limit:
@@ -80,7 +83,7 @@ class Lane:
         return ticket
 
     def release(self, ticket: Ticket) -> None:
-        """Pass a ticket's place on to the request that has waited longest."""
+        """Release a ticket's slot, and admit the request that has waited longest."""
         with self._lock:
             self._waiting.pop(ticket, None)
             self._admitted.discard(ticket)
@@ -100,11 +103,11 @@ def _wake(turn: asyncio.Future[None]) -> None:
 
 
 def lanes(limit: int = ADMITTED_MAX) -> dict[str, Lane]:
-    """Return the lanes of one node. They are separate, so that a burst of starts delays no cancel and no read."""
+    """Create the lanes of one node. They are separate, so that a burst of starts cannot delay cancels or reads."""
     return {name: Lane(limit) for name in (WORK, CONTROL, READ)}
 
 
 def release_early() -> None:
-    """Free the place of the current request: it is committed, and only waits from here on."""
+    """Release the current request's slot, once the request is committed and is only waiting for a result."""
     if (ticket := current_ticket.get()) is not None:
         ticket.release()

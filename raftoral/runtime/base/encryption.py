@@ -1,7 +1,7 @@
-"""Whether a cluster encrypts, and what that means for the requests of one node.
+"""Applies the cluster's encryption to one node's requests, responses and logs.
 
-Group 0 holds a mark of the cluster's codec. The rule kept here: a node that knows of the mark and does not
-have that codec proposes no value for an encrypted run, and starts no run for a user.
+Group 0 stores a fingerprint (the *mark*) of the cluster's codec. A node that has applied the mark but lacks that
+codec proposes no values for encrypted runs, and starts no runs for users.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 PRIVATE_CALLS: Final = frozenset(
     {"run.show", "run.list", "run.check", "run.input", "run.query", "run.migrate", "schedule.show"}
 )
-"""The calls between nodes that hold plain values. Their arguments, answers and errors are sealed whole."""
+"""Peer calls that carry plaintext values. Their arguments, results and errors are each encrypted as a whole."""
 
 PRIVATE_LOGS: Final = ("raftoral.executor", "raftoral.activities", "raftoral.dev")
-"""The loggers that quote applications: in exceptions, and behind the colon that ends a message."""
+"""Loggers that may quote application values, in exceptions or after a message's final colon."""
 
 
 class Encryption:
@@ -45,18 +45,18 @@ class Encryption:
         self._own: Sealer | None = None
 
     def use(self, sealer: Sealer) -> None:
-        """Take this node's codec, and keep values out of the log until `close`."""
+        """Install this node's codec, and redact values from log records until `close`."""
         self._own = sealer
         for name in PRIVATE_LOGS:
             logging.getLogger(name).addFilter(self)
 
     def close(self) -> None:
-        """Leave the log as it was."""
+        """Remove the log filters."""
         for name in PRIVATE_LOGS:
             logging.getLogger(name).removeFilter(self)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Take from a record what may quote a value; the lines of a traceback stay."""
+        """Redact the parts of a log record that may quote a value. Traceback frames are kept."""
         if str(record.msg).endswith(": %s") and isinstance(record.args, tuple):
             record.args = (*record.args[:-1], ENCRYPTED)
         if record.exc_info:
@@ -67,11 +67,11 @@ class Encryption:
 
     @property
     def is_on(self) -> bool:
-        """Whether new runs are to be encrypted."""
+        """Whether new runs must be encrypted."""
         return self._own is not None or bool(management.codec_mark(self._routing.topology))
 
     def sealer(self) -> Sealer:
-        """Return the codec of the cluster; `CodecFailed` if this node does not have it."""
+        """Return the cluster's codec. Raises `CodecFailed` if this node does not have it."""
         own = self._own
         if own is None or management.codec_mark(self._routing.topology) not in (b"", own.mark):
             raise CodecFailed(
@@ -81,23 +81,23 @@ class Encryption:
         return own
 
     async def agreed(self) -> Sealer:
-        """Return `sealer`, once the cluster knows of it. `Unavailable` before the end of an upgrade."""
+        """Return `sealer` once the cluster has recorded it. Raises `Unavailable` during an unfinished upgrade."""
         sealer = self.sealer()
         if not management.codec_mark(self._routing.topology):
             await self._routing.propose(MANAGEMENT, UseCodec(sealer.mark).encode())
         return sealer
 
     async def seal(self, data: bytes, *, failure: bool = False) -> bytes:
-        """Return a packed value as it is stored."""
+        """Encrypt a packed value or failure for storage."""
         sealer = await self.agreed()
         return pack(await (sealer.seal_failure if failure else sealer.seal)(unpack(data)))
 
     async def open(self, value: object) -> Any:
-        """Return the plain form of a stored value or failure; `CodecFailed` if that cannot be had."""
+        """Decrypt a stored value or failure if it is encrypted. Raises `CodecFailed` if that fails."""
         return value if sealed_in(value) is None else await self.sealer().open(value)
 
     async def shown(self, events: list[bytes]) -> list[bytes]:
-        """Return stored events for users; on a node without the codec their values say "encrypted"."""
+        """Decrypt stored events for display. On a node without the codec, values are shown as "encrypted"."""
         try:
             sealer = self.sealer()
         except CodecFailed:
@@ -105,9 +105,10 @@ class Encryption:
         return await sealer.shown(events)
 
     async def view(self, view: RunView, *, needed: bool = False) -> RunView:
-        """Return a run with plain values; or they say "encrypted", and its reason says why.
+        """Decrypt the values in a run's view.
 
-        If they are ``needed``, that is a `CodecFailed`.
+        If that fails, they are shown as "encrypted" and the view's ``reason`` explains why. With ``needed``,
+        `CodecFailed` is raised instead.
         """
         error, reason = view.error, view.reason
         failure = error and [error.name, error.message, error.details]
@@ -127,13 +128,13 @@ class Encryption:
         return replace(view, result=result, error=error, attributes=attributes, reason=reason)
 
     def searched(self, cells: dict[str, bytes]) -> dict[str, bytes]:
-        """Return the packed values of cells as encrypted runs are listed by them."""
+        """Convert packed checkpoint values to the form under which encrypted runs are indexed."""
         sealer = self.sealer()
         plain = sealer.plain_cells
         return {path: data if path in plain else sealer.bare(data) for path, data in cells.items()}
 
     async def answer(self, handler: Callable[..., Awaitable[Any]], body: object) -> Any:
-        """Return the sealed outcome of one of `PRIVATE_CALLS`."""
+        """Handle one of `PRIVATE_CALLS`: decrypt its arguments, and return its outcome encrypted."""
         sealer = self.sealer()
         if sealed_in(body) is None:
             raise CodecFailed("the values of this cluster are encrypted; ask a node with its keys")

@@ -1,4 +1,4 @@
-"""Keeps the control characters in an application's values out of log records, whichever handler formats them."""
+"""Escapes control characters from application values in log records, whichever handler formats them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def escape_record(record: logging.LogRecord) -> bool:
-    """A filter for a logger: escapes arguments and the traceback, except for their line breaks and tabs."""
+    """Logging filter that escapes a record's arguments and traceback, except for newlines and tabs."""
     if isinstance(record.args, tuple):
         record.args = tuple(map(_escaped, record.args))
     if record.exc_info and (error := record.exc_info[1]) is not None:

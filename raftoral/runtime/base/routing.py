@@ -1,9 +1,8 @@
-"""The way of a request from any node to the group that it is for.
+"""Routes requests from any node to the group that handles them.
 
-Owns which group a run belongs to, how a command gets into that group's log, and how a question gets
-to one of its members. The rules it keeps: each request of a user carries an id of its own, so a
-proposal whose fate is unknown is repeated; and a refusal of a machine comes back as the error that
-it is.
+This module maps runs to groups, proposes commands to a group's log, and sends read requests to its members. Every
+user request carries a unique id, so a proposal with an unknown outcome can safely be retried. A state machine's
+refusal is raised as the corresponding error class.
 """
 
 from __future__ import annotations
@@ -43,39 +42,39 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 AGAIN_S: Final = 0.02
-"""How soon a proposal whose fate is unknown is repeated."""
+"""The delay before retrying a proposal whose outcome is unknown."""
 
 ASK_S: Final = 2.0
-"""How long `Routing.ask_all` waits for a node."""
+"""How long `Routing.ask_all` waits for each node."""
 
 MOVING_S: Final = 0.05
-"""How soon a group is asked again that does not own a slot (yet, or any more)."""
+"""The delay before retrying a proposal that a group rejected because the slot is moving."""
 
 
 class Routing:
-    """The ways from one node to every group; all methods belong to the node's loop."""
+    """Routes one node's requests to all groups. All methods must be called on the node's loop."""
 
     def __init__(
         self, host: Host, transport: Transport, *, timeout_s: float, election_s: float
     ) -> None:
-        """``timeout_s`` bounds one request, ``election_s`` is an election timeout."""
+        """``timeout_s`` limits one request, and ``election_s`` is the election timeout."""
         self._host = host
         self._transport = transport
         self.timeout_s = timeout_s
         self._election_s = election_s
         self.encryption = Encryption(self)
         self.check_room: Callable[[GroupId], None] = lambda _group: None
-        """Raises `DiskFull` if a group takes no new work; `Conditions` sets it."""
+        """Raises `DiskFull` if a group accepts no new work. Set by `NodeReports`."""
 
     @property
     def node(self) -> NodeId:
         """This node's id."""
         return self._host.node
 
-    # -------------------------------------------------------------- where things are
+    # -------------------------------------------------------------- topology
     @property
     def topology(self) -> Reader:
-        """What this node has applied of group 0."""
+        """This node's applied state of group 0."""
         return self._host.groups[MANAGEMENT].state
 
     def supports(self, feature: str) -> bool:
@@ -83,7 +82,7 @@ class Routing:
         return supports(management.cluster_format(self.topology), feature)
 
     def group_of(self, name: RunId | str) -> GroupId:
-        """Return the execution group that a run (or another thing with a slot) belongs to."""
+        """Return the execution group for a run id, or for another name that maps to a slot."""
         if management.cluster(self.topology) is None:
             raise Unavailable("this node has not heard from its cluster yet; try again")
         return management.group_of_slot(self.topology, slot_of(RunId(name)))
@@ -93,22 +92,22 @@ class Routing:
         return sorted(management.groups(self.topology))
 
     def is_here(self, group: GroupId) -> bool:
-        """Return whether this node has a copy of the group; one that it still receives is none."""
+        """Return whether this node has a replica of the group. One that is still being transferred does not count."""
         here = self._host.groups.get(group)
         return here is not None and (group == MANAGEMENT or self.node in here.raw.conf.members())
 
     def members(self, group: GroupId) -> Collection[NodeId]:
-        """Return who has a copy of a group that is here."""
+        """Return the members of a group that has a replica on this node."""
         return self._host.groups[group].raw.conf.members()
 
     def voters(self, group: GroupId) -> list[NodeId]:
-        """Return who votes in a group now, as far as this node knows."""
+        """Return a group's current voters, according to this node's latest information."""
         if self.is_here(group):
             return [*self._host.groups[group].raw.conf.voters]
         return management.voters_told(self.topology, group)
 
     def is_current(self, group: GroupId) -> bool:
-        """Return whether this node has a copy of the group and hears from its leader."""
+        """Return whether this node has a replica of the group and is in contact with its leader."""
         if group not in self._host.groups:
             return False
         leader = self._host.groups[group].leader
@@ -117,9 +116,9 @@ class Routing:
         )
 
     def owner_of_new(self, run_id: RunId) -> NodeId:
-        """Return which member of its group is to own a run that begins; 0 if this node cannot tell.
+        """Choose the owner of a new run among its group's members. Return `NOBODY` if this node cannot.
 
-        That is the leader, except that nodes in memory get their share: they lead nothing.
+        The leader owns new runs, except that in-memory nodes, which never lead, receive their share.
         """
         group = self._host.groups.get(self.group_of(run_id))
         if group is None:
@@ -130,11 +129,11 @@ class Routing:
         return group.leader or NOBODY
 
     def state(self, group: GroupId) -> Reader:
-        """Return what this node has applied of a group that is here."""
+        """Return the applied state of a group that has a replica on this node."""
         return self._host.groups[group].state
 
     def applied(self, group: GroupId) -> int:
-        """Return the index up to which this node has applied a group that is here."""
+        """Return the applied index of a group that has a replica on this node."""
         return self._host.groups[group].store.applied
 
     def reachable_members(self, group: GroupId) -> list[NodeId]:
@@ -145,12 +144,12 @@ class Routing:
         return [node for node in members if node != self.node and node in connected]
 
     async def barrier(self, group: GroupId) -> None:
-        """Return once this node has applied all that was committed in a group that is here."""
+        """Wait until this node's replica of a group has applied everything committed so far."""
         await self._host.read_barrier(group, timeout=self.timeout_s)
 
     # -------------------------------------------------------------- commands
     async def propose(self, group: GroupId, command: bytes) -> Result:
-        """Put a command through a group's log; a refusal is raised as the error that it is."""
+        """Propose a command to a group and return its result. A refusal is raised as the corresponding error."""
         loop = asyncio.get_running_loop()
         until = loop.time() + self.timeout_s
         while True:
@@ -171,16 +170,16 @@ class Routing:
             await asyncio.sleep(MOVING_S)
 
     async def say(self, run_id: RunId, command: bytes, by: str = "") -> Result:
-        """Put a command about a run through the log of its group, with the name of who asks, if that can be kept."""
+        """Propose a command to a run's group, recording the requester ``by`` if the cluster's format allows it."""
         if by and self.supports("by"):
             command = By(by, command).encode()
         return await self.propose(self.group_of(run_id), command)
 
-    # -------------------------------------------------------------- questions
+    # -------------------------------------------------------------- peer calls
     async def ask(
         self, group: GroupId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
-        """Ask the members of ``group`` until one answers; the errors are those of the answer."""
+        """Call ``method`` on each reachable member of ``group`` until one is available. Raises that member's error."""
         problem: RaftoralError = Unavailable(
             f"no member of group {group} can be reached; try again"
         )
@@ -194,10 +193,10 @@ class Routing:
     async def ask_nodes(
         self, ask: Callable[[NodeId, list[GroupId]], Awaitable[T]], groups: Iterable[GroupId]
     ) -> list[T]:
-        """Return what ``ask`` gets of as few nodes as have all ``groups``, each asked once.
+        """Call ``ask`` once for each of a small set of nodes that covers ``groups``, and return the results.
 
-        Groups that are here are asked of this node. Where a node does not answer, other members are
-        asked; `Unavailable` if there is none.
+        This node serves the groups that it has replicas of. If a node is unavailable, other members of its groups
+        are tried. Raises `Unavailable` if a group has no member left.
         """
         answers: list[T] = []
         silent: set[NodeId] = set()
@@ -221,7 +220,7 @@ class Routing:
     async def ask_all(
         self, method: str, here: Callable[..., Awaitable[Value]], body: list[Value]
     ) -> dict[NodeId, list[Any]]:
-        """Return the lists that nodes answer with; without those that are silent or have an older release."""
+        """Call every node, and return the lists they respond with. Omits unresponsive nodes and older releases."""
 
         async def ask(node: NodeId) -> Value:
             if node == self.node:
@@ -240,7 +239,7 @@ class Routing:
         return found
 
     def _dealt(self, groups: Iterable[GroupId], silent: set[NodeId]) -> dict[NodeId, list[GroupId]]:
-        """Deal groups to their members: those that have the most of what is left come first."""
+        """Assign groups to members greedily, starting with the node that has the most unassigned groups."""
         members = {}
         for group in groups:
             here = self.is_here(group) and self.node not in silent
@@ -256,7 +255,7 @@ class Routing:
         return dealt
 
     def check_here(self, groups: Iterable[GroupId]) -> None:
-        """Raise `Unavailable`, so that the caller asks another member, if a group is not here."""
+        """Raise `Unavailable` if this node has no replica of a group, so that the caller tries another member."""
         for group in groups:
             if not self.is_here(group):
                 raise Unavailable(f"group {group} is not on node {self.node} any more; try again")
@@ -264,9 +263,9 @@ class Routing:
     async def ask_with_code(
         self, group: GroupId, here: Callable[[], Awaitable[T]], method: str, body: list[Value]
     ) -> T:
-        """Return what ``here`` does, or a member of ``group`` that has the code of the workflow.
+        """Call ``here`` locally, or else ``method`` on a member of ``group`` that has the workflow's code.
 
-        `UnknownDefinition` if none of those that can be reached has it.
+        Raises `UnknownDefinition` if no reachable member has it.
         """
         problem: RaftoralError | None = None
         if self.is_here(group):
@@ -284,7 +283,7 @@ class Routing:
     async def call(
         self, node: NodeId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
-        """Ask one node."""
+        """Call a method on one node, with encryption if it is one of `PRIVATE_CALLS`."""
         if method in PRIVATE_CALLS and self.encryption.is_on:
             sealer = await self.encryption.agreed()
             sealed: Any = await sealer.seal(body)
@@ -303,11 +302,11 @@ class Routing:
         return self._transport.connected()
 
     def is_connected(self, node: NodeId) -> bool:
-        """Return whether there is a connection to that node."""
+        """Return whether this node is connected to ``node``."""
         return node in self._transport.connected()
 
     def serve(self, method: str, handler: Callable[..., Awaitable[Value]]) -> None:
-        """Answer the nodes that ask ``method`` with a list of arguments."""
+        """Register the handler of a peer method. It is called with the request's list of arguments."""
 
         async def handle(_sender: NodeId, body: Value) -> Value:
             if method in PRIVATE_CALLS and (self.encryption.is_on or sealed_in(body)):
@@ -319,7 +318,7 @@ class Routing:
         self._transport.serve(method, handle)
 
     def serve_peer(self, method: str, handler: Callable[..., Awaitable[Value]]) -> None:
-        """Answer like `serve`; the handler's first argument is the calling node."""
+        """Like `serve`, but pass the calling node as the handler's first argument."""
 
         async def handle(sender: NodeId, body: Value) -> Value:
             if not isinstance(body, list):
@@ -329,14 +328,14 @@ class Routing:
         self._transport.serve(method, handle)
 
 
-# ------------------------------------------------------------------ groups of a request
+# ------------------------------------------------------------------ group lists in requests
 def to_wire(groups: Sequence[GroupId]) -> Value:
-    """Return the groups that a node is asked for; nodes of older releases take one, as a number."""
+    """Encode the groups of a request. A single group is sent as a number, which older releases require."""
     return groups[0] if len(groups) == 1 else [*groups]
 
 
 def from_wire(groups: int | list[int]) -> list[GroupId]:
-    """Return the groups that this node is asked for."""
+    """Decode the groups of a request."""
     return [GroupId(each) for each in ([groups] if isinstance(groups, int) else groups)]
 
 
@@ -345,5 +344,5 @@ _BY_CODE: Final = errors.plain_kinds()
 
 
 def refusal_of(result: Result) -> RaftoralError:
-    """Return the refusal of a machine, ``["refused", code, message]``, as an error. It quotes no values."""
+    """Convert a state machine's refusal, ``["refused", code, message]``, to an error that quotes no values."""
     return _BY_CODE.get(result[1], InvalidInput)(str(result[2])).quoting("")

@@ -1,7 +1,7 @@
-"""Puts values and events through a codec, and back.
+"""Encrypts (*seals*) and decrypts (*opens*) values and events with a codec.
 
-Owns which fields of which events are sealed. The rule it keeps: an event that is sealed and opened has
-the bytes that it had, so a replay knows nothing of codecs.
+This module defines which fields of which events are sealed. Sealing and then opening an event restores its exact
+bytes, so replay is independent of codecs.
 """
 
 from __future__ import annotations
@@ -41,29 +41,29 @@ if TYPE_CHECKING:
     from raftoral.security.keys import Codec
 
 ENCRYPTED: Final = "encrypted"
-"""What people see in place of a value that cannot be opened."""
+"""Displayed in place of a value that cannot be decrypted."""
 
 CODEC_S: Final = 30.0
-"""How long a codec may take for one value."""
+"""The timeout for encoding or decoding one value."""
 
 _FIELDS: Final = frozenset({"input", "value", "error", "details", "text", "answer"})
-"""The fields of events that hold what an application gave, beside ``call``."""
+"""The event fields, besides ``call``, that contain application data."""
 
 
 class Sealer:
-    """A codec at work. Whatever goes wrong in it is a `CodecFailed`."""
+    """Seals and opens values with a codec. Any failure of the codec is raised as `CodecFailed`."""
 
     def __init__(
         self, codec: Codec, plain_cells: Collection[str] = (), *, may_wait: bool = True
     ) -> None:
-        """A codec that never waits needs no timeout, and no task."""
+        """Pass ``may_wait=False`` for a codec that never awaits, and so needs no timeout or task."""
         self._codec = codec
         self._through = _through if may_wait else _locally
         self.plain_cells = plain_cells
         self.mark = self._digest(b"raftoral")
-        """The same on all nodes that have the same keys."""
+        """A fingerprint that is equal on all nodes with the same keys."""
         self.immediate = None if may_wait else copy(self)
-        """A sealer whose coroutines end without a loop, for a few values at a time."""
+        """A copy whose coroutines finish without an event loop, for a few values at a time."""
         if self.immediate is not None:
             self.immediate._through = _at_once  # noqa: SLF001
 
@@ -74,18 +74,18 @@ class Sealer:
         return digest
 
     def bare(self, data: bytes) -> bytes:
-        """Return what `raftoral.codec.bare` makes of a packed value once it is sealed."""
+        """Return what `raftoral.codec.bare` would return for this packed value after sealing."""
         return pack(Sealed(self._digest(data), b""))
 
     async def seal(self, value: object) -> Sealed:
-        """Return a value as it is stored."""
+        """Encrypt a value for storage."""
         return await self._seal_packed(pack(value, floats=True, bytes_max=sys.maxsize))
 
     async def _seal_packed(self, data: bytes) -> Sealed:
         return Sealed(self._digest(data), await self._through(self._codec.encode, data))
 
     async def seal_failure(self, failure: Any) -> list[Any]:
-        """Return a failure as it is stored: its name stays readable, and what a retry goes by."""
+        """Encrypt a failure for storage. Its name and the details that a retry depends on stay readable."""
         details: dict[str, Any] = {SEALED_FAILURE: await self.seal(failure)}
         if redo := history.parts_to_redo(failure):
             details[history.PARTS_TO_REDO] = redo
@@ -96,7 +96,7 @@ class Sealer:
         return [failure[0], ENCRYPTED, details]
 
     async def open(self, value: object) -> Any:
-        """Return the plain form of a stored value or failure."""
+        """Decrypt a stored value or failure. A value that is not sealed is returned unchanged."""
         sealed = sealed_in(value)
         if sealed is None:
             return value
@@ -106,9 +106,9 @@ class Sealer:
         return unpack_trusted(data)
 
     async def seal_event(self, data: bytes, searched: Collection[str]) -> bytes:
-        """Return an event as it is stored; ``searched`` are the cells that its run is listed by."""
+        """Encrypt an event for storage. ``searched`` holds the run's searchable checkpoints."""
         if (parts := history.split_result(data)) is not None:
-            # The most common event. Its call and its result are sealed as the bytes that they are.
+            # Fast path for the most common event: seal its call and result without decoding them.
             step, call, value, attempts = parts
             encode = self._codec.encode
             call = pack_sealed(self._digest(call), await self._through(encode, call))
@@ -131,7 +131,7 @@ class Sealer:
         return history.encode(type(event)(*fields))
 
     async def open_event(self, data: bytes) -> bytes:
-        """Return the plain form of a stored event."""
+        """Decrypt a stored event."""
         if not may_be_sealed(data):
             return data
         event = history.decode(data)
@@ -144,7 +144,7 @@ class Sealer:
         return history.encode(type(event)(**fields), floats=True)
 
     async def shown(self, events: list[bytes]) -> list[bytes]:
-        """Return stored events as users get them."""
+        """Decrypt stored events for display, without the secrets of callback tokens."""
         return [history.without_secrets(await self.open_event(data)) for data in events]
 
 
@@ -170,7 +170,7 @@ async def _through(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> 
 
 
 async def _locally(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
-    await asyncio.sleep(0)  # A long history must not hold up heartbeats.
+    await asyncio.sleep(0)  # A long history must not delay heartbeats.
     return await _at_once(change, data)
 
 
@@ -180,19 +180,19 @@ async def _at_once(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> 
     except CodecFailed:
         raise
     except Exception as error:
-        # Not its message, which may quote the value.
+        # Omit the error's message, which may quote the value.
         raise CodecFailed(f"the codec raised {type(error).__name__}; try again") from None
 
 
 def hidden(value: Any) -> Any:
-    """Return a stored value or failure for those who have no key."""
+    """Replace a sealed value or failure with a placeholder, for readers without the key."""
     if sealed_in(value) is None:
         return value
     return ENCRYPTED if isinstance(value, Sealed) else [value[0], ENCRYPTED, {}]
 
 
 def hidden_event(data: bytes) -> bytes:
-    """Return a stored event for those who have no key."""
+    """Replace the sealed values in an event with placeholders, for readers without the key."""
     event = history.decode(data)
     if not any(map(sealed_in, event)):
         return data
@@ -210,14 +210,14 @@ def is_encrypted(events: list[bytes]) -> bool:
 
 
 def with_events(view: HistoryView, events: list[bytes], stored: list[bytes]) -> HistoryView:
-    """Return a history with another form of its events."""
+    """Return a copy of a history view with its events replaced."""
     return replace(view, events=events, sha256=sha256(b"".join(events)).hexdigest(), stored=stored)
 
 
 def readable(view: HistoryView, codec: Codec | None = None) -> HistoryView:
-    """Return a history with plain values: by ``codec``, or by the key file in ``RAFTORAL_ENCRYPTION``.
+    """Decrypt a history with ``codec``, or else with the key file in ``RAFTORAL_ENCRYPTION``.
 
-    Raises `UsageError` if it is encrypted and cannot be opened.
+    Raises `UsageError` if the history is encrypted and cannot be decrypted.
     """
     stored = view.stored or view.events
     if not is_encrypted(stored) or view.events[0] not in (stored[0], hidden_event(stored[0])):

@@ -1,14 +1,16 @@
-"""Callers that wait until something happens to a run, on this node or on another one.
+"""Lets callers wait for changes to a run, whether or not this node has a replica of its group.
 
-Owns the topics that callers here wait for, and those that peers have subscribed to. A *topic* is
-one side of one run. A notice says only that the topic changed; each waiter then looks for itself,
-so an extra notice costs a look and nothing else. The rule it keeps: a waiter is woken by each
-change that comes after it looked, and also when no member can send notices any more. A notice is
-sent until the peer has it or its connection is lost, and a lost connection wakes the waiters that
-relied on it.
+A *topic* is one aspect of one run. A notification only says that the topic has changed. Each waiter then checks
+the state itself, so a spurious notification costs just one extra check.
 
-A subscription at a peer is good for one notice. So a slow waiter gets one notice for many changes,
-and a waiter that has found what it waited for leaves no subscription behind.
+Invariants:
+
+- A waiter is woken by every change after its last check, and also when no member can notify it any more.
+- A notification is resent until the peer receives it or the connection is lost. A lost connection wakes the
+  waiters that relied on it.
+
+A subscription at a peer covers a single notification. So a slow waiter receives one notification for many
+changes, and a waiter that has finished leaves no lasting subscription.
 """
 
 from __future__ import annotations
@@ -32,19 +34,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STANDING: Final = "standing"
-"""The run has another status, owner or reason; it ended, or it is no more."""
+"""The run's status, owner or reason changed, or the run was deleted."""
 
 STEPS: Final = "steps"
 """The run's history changed."""
 
 PAUSE_S: Final = 0.1
-"""The pause before another try if no member answers."""
+"""The delay before retrying when no member responds."""
 
 NOTICES_AT_ONCE: Final = 1_000
 
 
 class Topic(NamedTuple):
-    """One side of one run: `STANDING` or `STEPS`."""
+    """One aspect of one run: `STANDING` or `STEPS`."""
 
     group: GroupId
     run_id: RunId
@@ -52,12 +54,12 @@ class Topic(NamedTuple):
 
 
 class Subscriptions:
-    """The subscriptions of one node; all methods belong to the node's loop."""
+    """The subscriptions of one node. All methods must be called on the node's loop."""
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._waiting: dict[Topic, dict[asyncio.Event, None]] = {}
-        """In the order in which they came, which is the order in which they are woken."""
+        """The waiters of each topic. They are woken in order of arrival."""
         self._told_by: dict[Topic, NodeId] = {}
         self._opening: dict[Topic, asyncio.Task[None]] = {}
         self._wanted: dict[Topic, set[NodeId]] = {}
@@ -71,11 +73,11 @@ class Subscriptions:
     async def until(
         self, topic: Topic, look: Callable[[], Awaitable[T | None]], seconds: float | None = None
     ) -> T | None:
-        """Return what ``look`` finds, looking again at each change; None once the time is up.
+        """Call ``look`` now and after each change, until it returns a value. Return None on timeout.
 
-        ``look`` answers None for "not yet"; its `Unavailable` means the same, any other error is
-        raised. What it sees must be as new as any notice: a read of this node's own copy if the
-        group is here, or else behind a barrier.
+        ``look`` returns None or raises `Unavailable` to keep waiting. Any other error is propagated. It must read
+        state that is at least as recent as any notification: this node's replica if it has one, or else a peer's
+        replica after a read barrier.
         """
         loop = asyncio.get_running_loop()
         end = None if seconds is None else loop.time() + seconds
@@ -95,7 +97,7 @@ class Subscriptions:
                     raise NodeStopped("this node was stopped")
 
     async def _look(self, topic: Topic, look: Callable[[], Awaitable[T | None]]) -> T | None:
-        """Look once; if there is nothing yet, subscribe to changes, and look again."""
+        """Check once. If there is no result and the group is remote, subscribe and check again."""
         while True:
             try:
                 found = await look()
@@ -121,20 +123,20 @@ class Subscriptions:
                 del self._waiting[topic]
 
     async def _subscribe(self, topic: Topic) -> None:
-        """Return once a member of the group will report the next change; else `Unavailable`."""
+        """Wait until a member of the group has agreed to report the next change. Raises `Unavailable` if none does."""
         if topic not in self._opening:
             if topic in self._told_by:
                 return
             opening = asyncio.get_running_loop().create_task(self._open(topic))
             self._opening[topic] = opening
             opening.add_done_callback(_seen)
-        await asyncio.shield(self._opening[topic])  # Others may wait for it too.
+        await asyncio.shield(self._opening[topic])  # Other callers may be awaiting the same task.
 
     async def _open(self, topic: Topic) -> None:
         problem = Unavailable(f"no member of group {topic.group} can be reached; try again")
         try:
             for member in self._routing.reachable_members(topic.group):
-                # Before it is asked: its notice may be here before its answer.
+                # Record it before the call: the notification may arrive before the response.
                 self._told_by[topic] = member
                 try:
                     await self._routing.call(member, "topics.open", [*topic])
@@ -144,19 +146,19 @@ class Subscriptions:
                     self._told_by.pop(topic, None)
             raise problem
         finally:
-            # Not in a callback, before which another caller could find a task that is over.
+            # Not in a done callback, because another caller could find the finished task before that runs.
             del self._opening[topic]
 
-    # -------------------------------------------------------------- what happens
+    # -------------------------------------------------------------- changes
     def changed(self, topics: Iterable[Topic]) -> None:
-        """Wake the callers here that wait for these topics, and notify subscribed peers."""
+        """Wake the local waiters for these topics, and notify the subscribed peers."""
         for topic in topics:
             self._wake(topic)
             for peer in self._wanted.pop(topic, ()):
                 self._tell(peer, topic)
 
     def applied(self, group: GroupId, events: Iterable[execution.Event]) -> None:
-        """Notify all that wait for what a group's machine has just applied."""
+        """Notify the waiters that are affected by the events that a group has just applied."""
         waiting, wanted = self._waiting, self._wanted
         for event in events if waiting or wanted else ():
             run_id, sides = _sides(event)
@@ -165,11 +167,11 @@ class Subscriptions:
                     self.changed([Topic(*key)])
 
     def unsure(self, group: GroupId) -> None:
-        """Wake all that wait for runs of a group: its changes did not come one by one."""
+        """Wake all waiters for a group's runs, because individual changes may have been missed."""
         self.changed([each for each in (*self._waiting, *self._wanted) if each.group == group])
 
     def peer_lost(self, node: NodeId) -> None:
-        """Forget what a peer wanted to know, and wake the callers that relied on it."""
+        """Drop a lost peer's subscriptions, and wake the waiters that relied on it."""
         self._due.pop(node, None)
         for topic in [each for each, peers in self._wanted.items() if node in peers]:
             self._wanted[topic].discard(node)
@@ -179,13 +181,13 @@ class Subscriptions:
             self._wake(topic)
 
     def tick(self) -> None:
-        """Send peers elsewhere for groups that this node hears nothing new of."""
+        """Notify the subscribers of groups whose leader is unreachable, so that they subscribe elsewhere."""
         for group in {topic.group for topic in self._wanted}:
             if not self._routing.is_current(group):
                 self.unsure(group)
 
     def close(self) -> None:
-        """Wake all waiting callers for the last time."""
+        """Wake all waiters, which then raise `NodeStopped`."""
         self._stopped = True
         for task in [*self._tellers.values(), *self._opening.values()]:
             task.cancel()
@@ -217,7 +219,7 @@ class Subscriptions:
             self._tellers[peer] = task
 
     async def _tell_all(self, peer: NodeId) -> None:
-        """Send a peer all notices that are due for it, many at once, in order."""
+        """Send a peer its pending notifications, in order and in batches."""
         try:
             while due := self._due.get(peer):
                 batch = list(islice(due, NOTICES_AT_ONCE))
@@ -227,7 +229,7 @@ class Subscriptions:
                     await self._routing.call(peer, "topics.changed", [[[*each] for each in batch]])
                 except Unavailable:
                     if not self._routing.is_connected(peer):
-                        return  # It knows, and asks again.
+                        return  # The peer also sees the lost connection, and subscribes again.
                     self._due.setdefault(peer, {}).update(dict.fromkeys(batch))
                     await asyncio.sleep(PAUSE_S)
         finally:
@@ -235,13 +237,13 @@ class Subscriptions:
 
 
 def _seen(opening: asyncio.Task[None]) -> None:
-    """Take the error of a task that no caller waits for any more."""
+    """Retrieve the task's exception, in case no caller awaits it any more."""
     if not opening.cancelled():
         opening.exception()
 
 
 def _sides(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
-    """Return which sides of which run an event of the machine changes."""
+    """Return the run that a state machine event affects, and the aspects that it changes."""
     match event:
         case execution.Settled():
             run, settled = event.run, event.events

@@ -1,7 +1,6 @@
-"""Small steps of a node's periodic work, each begun once and safe to repeat.
+"""Runs the idempotent tasks of a node's periodic work, at most one instance of each at a time.
 
-Owns what is under way. The rule it keeps: a step that does not come through is forgotten, not
-remembered as done, so that a later look at what is begins it again.
+Only running tasks are tracked. A failed task leaves no state, so a later tick starts it again if it is still needed.
 """
 
 from __future__ import annotations
@@ -25,20 +24,20 @@ log = logging.getLogger("raftoral.manager")
 
 
 class BackgroundTasks:
-    """The steps of one node, by group and name."""
+    """The running background tasks of one node, keyed by group and name."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._busy: dict[tuple[GroupId, str], asyncio.Task[None]] = {}
         self.ended = 0
-        """How many steps have ended, well or not."""
+        """The number of tasks that have finished, successfully or not."""
 
     def propose(self, group: GroupId, what: str, command: bytes) -> None:
-        """Put a command through a group's log."""
+        """Propose a command to a group in the background."""
         self.once(group, what, lambda: self._host.propose(group, command, timeout=2.0))
 
     def propose_now(self, group: GroupId, what: str, command: bytes) -> None:
-        """Like `propose`, but without retries: for a command whose reason may be gone a moment later."""
+        """Like `propose`, but without retries, for a command that may soon be outdated."""
 
         async def submit() -> None:
             outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
@@ -48,7 +47,7 @@ class BackgroundTasks:
         self.once(group, what, submit)
 
     def change(self, group: GroupId, change: ConfChange) -> None:
-        """Change a group's members; one change at a time."""
+        """Propose a membership change, unless one is already in flight for the group."""
         self.once(
             group, "members", lambda: self._host.propose_conf_change(group, change, timeout=5.0)
         )
@@ -56,7 +55,7 @@ class BackgroundTasks:
     def once(
         self, group: GroupId, what: str, work: Callable[[], Coroutine[object, object, object]]
     ) -> None:
-        """Begin a step unless the same one is still under way."""
+        """Start a task, unless one with the same group and name is still running."""
         key = (group, what)
         if key in self._busy:
             return
@@ -69,13 +68,13 @@ class BackgroundTasks:
         self.ended += 1
 
     def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel all running tasks."""
         for task in list(self._busy.values()):
             task.cancel()
 
 
 async def _quietly(what: str, work: Coroutine[object, object, object]) -> None:
-    """A step that does not come through is seen and repeated by a later tick."""
+    """Await ``work``, and only log its failure: a later tick repeats it."""
     try:
         await work
     except Unavailable as error:

@@ -1,6 +1,6 @@
-"""Lets a run go on from an earlier place: the same one after it failed, or another one beside it.
+"""Retries failed runs, and forks new runs from an earlier point in a history.
 
-Owns no history: what is kept of it is decided by the machine (`raftoral.machines.generations`).
+The state machine decides which events are kept; see `raftoral.machines.generations`.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ForkService:
-    """The retries and forks of one node."""
+    """Handles the retry and fork requests of one node."""
 
     lookup: Lookup
     histories: Histories
     starts: Starts
 
     async def retry(self, run_id: str, generation: int | None, new_keys: bool, by: str = "") -> int:
-        """Let a run that ended and did not complete go on; return the generation that does.
+        """Retry a run that ended without completing, and return its new generation.
 
-        ``generation`` is the one that failed: repeated, a retry of it changes nothing more. None is
-        the one there is now. With ``new_keys`` no attempt has an idempotency key that was used before.
-        `UsageError` if the run would attempt nothing.
+        ``generation`` is the generation that failed, or None for the current one. Retrying the same generation
+        again has no effect. With ``new_keys``, no attempt reuses an earlier idempotency key. Raises `UsageError`
+        if the retry would not attempt any step.
         """
         chosen = runs.check_known_id(run_id)
         run = await self.lookup.show(chosen)
@@ -57,7 +57,7 @@ class ForkService:
         return self.starts.routing.supports("retry.thorough")
 
     async def _why_futile(self, run: RunView) -> str:
-        """Return why a retry of a run can change nothing, and what can; empty if it may."""
+        """Explain why a retry cannot change the outcome, and what to do instead. Return "" if a retry may help."""
         if run.status != runs.FAILED:
             return ""
         view = await self.histories.stored(run.id, local=False, generation=run.generation)
@@ -89,9 +89,9 @@ class ForkService:
         return why and f"its child {child} would fail again: {why}"
 
     async def fork(self, source_id: str, position: int, run_id: str, version: int | None) -> RunId:
-        """Begin a run with the first ``position`` events of another one; return its id.
+        """Start a run from the first ``position`` events of another run, and return its id.
 
-        It goes on under the same version, or under another one that fits those events.
+        The new run uses the same version, or another ``version`` that is compatible with those events.
         """
         source, events, times = await self.histories.beginning(source_id, position)
         definition = await self.starts.definitions.find(source.name, version or source.version)
@@ -118,7 +118,7 @@ class ForkService:
 
 
 def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
-    """Return what to do about a run that its own code has failed."""
+    """Return advice for a run that was failed by its own code instead of by a step."""
     failures = [(at, each) for at, each in enumerate(events) if causes.is_failure(each)]
     anew = "the policy `retry_failed` starts it anew"
     if not failures:

@@ -1,11 +1,13 @@
-"""Carries the messages of groups to other groups, for each group that this node leads.
+"""Delivers messages between groups, for each sending group that this node leads.
 
-Owns no message: they stand in the group's state until `OutboxDone`, so another leader goes on where
-this one stopped, and carrying one twice does no harm (`raftoral.machines.outbox` has the fence). The
-rules it keeps: a message is marked as done only once its receiver has given a final answer; the
-messages to one group travel together, and an unavailable group does not delay those to others.
+Messages stay in the sender's state until `OutboxDone`, so a new leader continues where the old one stopped.
+Delivering a message twice is harmless, because `raftoral.machines.outbox` deduplicates. Messages from a group to
+itself take the same route.
 
-Where sender and receiver are one group, the way is the same.
+Invariants:
+
+- A message is marked as done only after a final response from its receiver.
+- Messages to one group are batched, and an unavailable group does not delay messages to other groups.
 """
 
 from __future__ import annotations
@@ -54,23 +56,23 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.outbox")
 
 BATCH_MAX: Final = 64
-"""How many messages travel in one entry of the receiving group."""
+"""The maximum number of messages in one log entry of the receiving group."""
 
 BATCH_BYTES_MAX: Final = 384 * 1024
 
 PAUSE_FIRST_S: Final = 0.05
 PAUSE_MAX_S: Final = 5.0
-"""How long a group is left alone that did not take its messages."""
+"""The initial and maximum delay before retrying a group that did not accept its messages."""
 
 SETTLED_S: Final = 1.0
-"""How long there must be nothing to carry until the receivers learn how far all is done."""
+"""The interval at which receivers are sent the low-water mark, once all their messages are done."""
 
 LATER: Final = frozenset({"wrong_group", "unavailable"})
-"""Refusals after which a message is carried again."""
+"""Refusal codes after which a message is delivered again."""
 
 
 class Outboxes:
-    """The outboxes of the groups that this node leads; all methods belong to the node's loop."""
+    """The outboxes of the groups that this node leads. All methods must be called on the node's loop."""
 
     def __init__(self, routing: Routing, starts: Starts, lookup: Lookup) -> None:
         self._routing = routing
@@ -79,7 +81,7 @@ class Outboxes:
         self._led: dict[GroupId, _Outbox] = {}
 
     def leads(self, group: GroupId, leads: bool) -> None:
-        """Begin or stop to carry the messages of a group."""
+        """Start or stop delivering a group's messages when its leadership changes."""
         if leads:
             self._led[group] = _Outbox(group, self._routing, self._starts, self._lookup)
             self._led[group].grew()
@@ -87,19 +89,19 @@ class Outboxes:
             self._led.pop(group).close()
 
     def grew(self, group: GroupId) -> None:
-        """Look for new messages of a group."""
+        """Check a group's outbox for new messages."""
         if group in self._led:
             self._led[group].grew()
 
     def close(self) -> None:
-        """Stop carrying."""
+        """Stop all deliveries."""
         for each in self._led.values():
             each.close()
         self._led.clear()
 
 
 class _Outbox:
-    """The outbox of one group that this node leads: a lane for each receiving group."""
+    """The outbox of one group that this node leads, with a lane for each receiving group."""
 
     def __init__(self, group: GroupId, routing: Routing, starts: Starts, lookup: Lookup) -> None:
         self.group = group
@@ -110,22 +112,22 @@ class _Outbox:
         self._lanes: dict[GroupId, _Lane] = {}
         last = outbox.last(routing.state(group))
         self._untold = dict.fromkeys(routing.groups(), last) if last else {}
-        """Up to which message a receiver got some, and did not learn yet that it got all."""
+        """The last message number for each receiver that has not yet been sent a higher low-water mark."""
         self._has_grown = asyncio.Event()
         self._telling = asyncio.get_running_loop().create_task(self._tell())
 
     def grew(self) -> None:
-        """Give each message that is new here to its lane."""
+        """Assign each new message to its lane."""
         for number, message in outbox.messages(self.routing.state(self.group), self._seen + 1):
             self._has_grown.set()
             try:
                 self.put(number, message)
             except Unavailable:
-                return  # Group 0 is not here yet after a start, so `_tell` looks again.
+                return  # Group 0 is not loaded yet after a start. `_tell` tries again.
             self._seen = number
 
     def put(self, number: int, message: Message) -> None:
-        """Give a message to the lane of the group that it is for now."""
+        """Assign a message to the lane of the group that currently owns its target run."""
         to = self.routing.group_of(message.run_id if isinstance(message, Begin) else message.to)
         if to not in self._lanes:
             self._lanes[to] = _Lane(self, to)
@@ -134,23 +136,23 @@ class _Outbox:
         self._has_grown.set()
 
     def low(self) -> int:
-        """Return the number below which everything was handled."""
+        """Return the low-water mark: all messages with lower numbers are done."""
         return outbox.low(self.routing.state(self.group))
 
     def close(self) -> None:
-        """Stop everything."""
+        """Cancel all deliveries."""
         self._telling.cancel()
         for lane in self._lanes.values():
             lane.close()
 
     def lane_is_empty(self, to: GroupId) -> None:
-        """Forget a lane that has carried everything."""
+        """Remove a lane that has delivered all its messages."""
         del self._lanes[to]
 
     async def _tell(self) -> None:
-        """Send receivers how far all is done, if no message to them will say it.
+        """Send the low-water mark to receivers when no further message will carry it.
 
-        And look for messages whose group was not known when they came.
+        Also retry the messages whose target group was unknown when they were added.
         """
         while True:
             if not self._untold:
@@ -172,7 +174,7 @@ class _Outbox:
 
 
 class _Lane:
-    """The messages of one group to another one, carried in order, many at once."""
+    """Delivers the messages from one group to another, in order and in batches."""
 
     def __init__(self, source: _Outbox, to: GroupId) -> None:
         self._source = source
@@ -181,15 +183,15 @@ class _Lane:
         self._task = asyncio.get_running_loop().create_task(self._carry_all())
 
     def put(self, number: int) -> None:
-        """Add a message to be carried."""
+        """Queue a message for delivery."""
         self._waiting[number] = None
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel the delivery task."""
         self._task.cancel()
 
     async def _carry_all(self) -> None:
-        """Carry until nothing waits; what did not come through stays and is tried again."""
+        """Deliver batches until the lane is empty, retrying failures with backoff."""
         pause_s = PAUSE_FIRST_S
         while self._waiting:
             try:
@@ -208,7 +210,7 @@ class _Lane:
         self._source.lane_is_empty(self._to)
 
     async def _carry(self) -> None:
-        """Carry a batch, and mark as done what has a final answer."""
+        """Deliver one batch, and mark the messages that have a final response as done."""
         batch = dict(self._batch())
         orders = await asyncio.gather(*(self._order(*each) for each in batch.items()))
         sent = [each for each in orders if isinstance(each, Delivered)]
@@ -231,7 +233,7 @@ class _Lane:
             raise Unavailable("it takes none of them just now")
 
     def _batch(self) -> list[tuple[int, Message]]:
-        """Return the first messages that still wait, as they are now."""
+        """Read the next batch of pending messages from the group's current state."""
         state = self._source.routing.state(self._source.group)
         batch: list[tuple[int, Message]] = []
         size = 0
@@ -247,7 +249,7 @@ class _Lane:
         return batch
 
     async def _order(self, number: int, message: Message) -> Delivered | _Settled:
-        """Return the command that carries a message, or what is known without carrying it."""
+        """Return the command that delivers a message, or its outcome if that is known without delivering it."""
         match message:
             case Say(command=command):
                 if self._source.routing.supports(Grant.tag):
@@ -279,7 +281,7 @@ class _Lane:
         except Unavailable:
             raise
         except RaftoralError as error:
-            # An earlier copy may have come through, when another version was the newest.
+            # An earlier delivery may have succeeded while another version was the newest.
             if await self._is_there(begin.run_id):
                 return _Settled(number)
             if encrypted and isinstance(error, InvalidInput):
@@ -311,14 +313,14 @@ class _Lane:
 
 
 class _Settled(NamedTuple):
-    """A message that need not be carried any more, and the commands for its own group then."""
+    """A message that needs no further delivery, and the follow-up commands for the sending group."""
 
     number: int
     news: Sequence[Command] = ()
 
 
 def _refused(number: int, message: Message, error: RaftoralError) -> _Settled:
-    """Return what becomes of a message that its receiver will never take."""
+    """Return the outcome of a message that its receiver has rejected permanently."""
     if isinstance(message, Say):
         log.debug("message %d is of no use to %s: %s", number, message.to, error)
         return _Settled(number)
@@ -328,7 +330,7 @@ def _refused(number: int, message: Message, error: RaftoralError) -> _Settled:
 
 
 def _size(message: Message) -> int:
-    """Return about how many bytes a message takes on its way."""
+    """Estimate the size of a message's delivery command, in bytes."""
     match message:
         case Say(command=command):
             return len(command) + 100

@@ -1,8 +1,8 @@
-"""Answers questions about a run from its committed cells, without running its workflow.
+"""Evaluates queries on a run's committed checkpoints, without running its workflow.
 
-Owns the way of a query: any node takes it, a member of the run's group that has the workflow's code
-answers it, from what it has applied, or behind a read barrier if that is asked for. A query changes
-nothing and leaves no trace.
+Any node accepts a query, and forwards it to a member of the run's group that has the workflow's code. That member
+reads its applied state, after a read barrier if the caller requires consistency. A query changes nothing and is
+not recorded.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Queries:
-    """The queries of one node; all methods belong to the node's loop."""
+    """Handles the queries of one node. All methods must be called on the node's loop."""
 
     def __init__(
         self,
@@ -52,10 +52,10 @@ class Queries:
         routing.serve("run.query", self._serve_query)
 
     async def query(self, run_id: str, name: str, *, consistent: bool) -> Value:
-        """Return what the query ``name`` of a run answers.
+        """Evaluate the query ``name`` on a run, and return its result.
 
-        It is as new as the answering member; with ``consistent`` at least as new as every answer
-        that a caller got before. Raises `UnknownQuery`, `UnknownRun`, or `QueryFailed`.
+        The result is as recent as the responding member's state. With ``consistent``, it is at least as recent as
+        every earlier response to any caller. Raises `UnknownQuery`, `UnknownRun` or `QueryFailed`.
         """
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
@@ -102,7 +102,7 @@ class Queries:
         return answer
 
     def _cells(self, group: GroupId, run_id: RunId) -> dict[str, Value]:
-        """Return the committed cells of a run by path: what the last `CellSet` of each gave it."""
+        """Return a run's committed checkpoints by path, each with the value of its last `CellSet`."""
         cells: dict[str, Value] = {}
         for data in runs.history(self._routing.state(group), run_id):
             if is_kind(data, CellSet):

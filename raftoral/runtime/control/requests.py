@@ -1,7 +1,7 @@
-"""What users ask of runs, on any node: start one, send it something, stop it, let it go on.
+"""Handles user requests for runs on any node: start, signal, update, cancel, pause, resume and callbacks.
 
-Owns the checks before a command goes on its way: the definition, the types, the names. The rule it
-keeps: every command carries an id, made here if the user gives none, so that repeating it is safe.
+Definitions, types and names are validated here, before a command is proposed. Every command carries an id, which
+is generated if the user supplies none, so that it can safely be retried.
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ if TYPE_CHECKING:
 
 
 class Answer(NamedTuple):
-    """What became of an update: its answer, or the failure that it was refused with."""
+    """The outcome of an update: the handler's response, or the failure that rejected it."""
 
     ok: bool
     value: Value
 
 
 class Requests:
-    """The requests of one node; all methods belong to the node's loop."""
+    """Handles the run requests of one node. All methods must be called on the node's loop."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Requests:
         subscriptions: Subscriptions,
         unique: Callable[[], str],
     ) -> None:
-        """``unique`` makes an id if the caller gives none: a text that is new each time."""
+        """``unique`` returns a new unique string, used as an id when the caller supplies none."""
         self._routing = routing
         self._starts = starts
         self._lookup = lookup
@@ -106,12 +106,13 @@ class Requests:
         code: Workflow[Any, Any] | str | None = None,
         place: Place | None = None,
     ) -> RunId:
-        """Start a run, or do what ``policy`` says if the id is taken; return its id.
+        """Start a run and return its id. If the id is already in use, apply ``policy``.
 
-        With a ``place`` it waits in that queue before it begins.
+        The version is resolved now. With a ``place``, the run waits in that queue before it starts. Starts with
+        the same ``request`` id are deduplicated under every policy.
 
-        The version is fixed now. `RunConflict` if the id names another run. The same ``request`` is
-        one start under every policy. `DefinitionRefused` if ``code`` is not what is deployed.
+        Raises `RunConflict` if the id belongs to a different run, and `DefinitionRefused` if ``code`` differs
+        from the deployed code.
         """
         chosen = runs.check_run_id(run_id if run_id is not None else f"{name}-{self._unique()}")
         self._routing.check_room(self._routing.group_of(chosen))
@@ -137,7 +138,7 @@ class Requests:
         except (RunConflict, InvalidInput) as error:
             known = await self._known(chosen) if await self._is_kept(chosen) else None
             if known is not None and known.name == name:
-                # It may be the same start again: another version, or other rules, store another input.
+                # This may repeat the same start: another version or other rules store the input differently.
                 joins = policy == JOIN or isinstance(error, RunConflict)
                 rules = await self._starts.rules_for(chosen) if joins else None
                 with suppress(RunConflict, InvalidInput):
@@ -154,7 +155,7 @@ class Requests:
                 await self._say(run_id, sealed)
                 return
             except RunConflict:
-                # A run from before the encryption is joined by the input that it has in the clear.
+                # A run that predates the encryption is joined by comparing its plaintext input.
                 known = (
                     await self._lookup.plain_input(run_id) if await self._is_kept(run_id) else b""
                 )
@@ -169,11 +170,13 @@ class Requests:
             return False
 
     async def _stored(self, run_id: RunId, data: bytes, *, failure: bool = False) -> bytes:
-        """Return a packed value as that run stores it."""
+        """Return a packed value in the form that the run stores: encrypted if the run is."""
         encryption = self._routing.encryption
         if not encryption.is_on:
             return data
-        with suppress(UnknownRun, ResultExpired):  # Then the group refuses it, in its own words.
+        with suppress(
+            UnknownRun, ResultExpired
+        ):  # The group then rejects the command with its own error.
             if await self._lookup.plain_input(run_id):
                 return data
         return await encryption.seal(data, failure=failure)
@@ -184,32 +187,32 @@ class Requests:
         except UnknownRun:
             return None
 
-    # -------------------------------------------------------------- its life
+    # -------------------------------------------------------------- lifecycle
     async def cancel(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
-        """Ask a run to stop."""
+        """Request the cancellation of a run."""
         chosen = runs.check_known_id(run_id)
         await self._say(chosen, Cancel(chosen, reason, request or self._unique()), by)
 
     async def terminate(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
-        """End a run at once."""
+        """End a run immediately, without cleanup."""
         chosen = runs.check_known_id(run_id)
         await self._say(chosen, Terminate(chosen, reason, request or self._unique()), by)
 
     async def skip(
         self, run_id: str, step: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
-        """Let a compensation of a run be that will never succeed."""
+        """Abandon a compensation that will never succeed."""
         chosen = runs.check_known_id(run_id)
         await self._say(chosen, SkipStep(chosen, step, reason, request or self._unique()), by)
 
     async def pause(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
-        """Let a run begin nothing more."""
+        """Pause a run, so that it starts no more steps."""
         chosen = runs.check_known_id(run_id)
         separate = self._routing.supports("pause.separate")
         if not separate and (queue := (await self._lookup.show(chosen)).queue):
@@ -220,31 +223,29 @@ class Requests:
         await self._say(chosen, Pause(chosen, reason, request or self._unique(), separate), by)
 
     async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
-        """Let a paused run go on."""
+        """Resume a paused or parked run."""
         chosen = runs.check_known_id(run_id)
         result = await self._say(chosen, Resume(chosen, request or self._unique()), by)
         if result[1] == runs.PARKED:
             await self._offer(chosen)
 
     async def _offer(self, run_id: RunId) -> None:
-        """Have the members try a run again that none of them could continue."""
+        """Offer an ownerless run to the members again, after all of them have refused it."""
         run = await self._lookup.show(run_id)
         if run.owner or run.ended:
             return
         for member in self._routing.members(self._routing.group_of(run_id)):
-            with suppress(
-                InvalidInput
-            ):  # Stale: that member is down, or the run has an owner by now.
+            with suppress(InvalidInput):  # Stale: that member is down, or the run now has an owner.
                 await self._say(run_id, HandOver(run_id, Epoch(run.epoch), "", member))
                 return
 
-    # -------------------------------------------------------------- what it is sent
+    # -------------------------------------------------------------- signals and updates
     async def signal(
         self, run_id: str, name: str, payload: object, signal_id: str | None, by: str = ""
     ) -> None:
-        """Put a signal into a run's mailbox; the same ``signal_id`` is one signal.
+        """Add a signal to a run's mailbox. Signals with the same ``signal_id`` are deduplicated.
 
-        `InvalidInput` if the run's workflow takes none of that name, or not with such a payload.
+        Raises `InvalidInput` if the workflow accepts no signal with this name, or the payload has the wrong type.
         """
         chosen = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(chosen))
@@ -261,11 +262,11 @@ class Requests:
         timeout: float | None,
         by: str = "",
     ) -> Value:
-        """Put a request into a run's mailbox and return its answer; the same id is one request.
+        """Add an update to a run's mailbox and wait for the response. Updates with the same id are deduplicated.
 
-        `InvalidInput` as for `signal`, `UpdateRefused` if the run's handler refuses it, `RunEnded` if
-        the run ends before it takes it, `TimeoutError` after ``timeout`` seconds: ask again with the
-        same id.
+        Raises `InvalidInput` like `signal`, `UpdateRefused` if the handler rejects the update, and `RunEnded` if
+        the run ends before receiving it. Raises `TimeoutError` after ``timeout`` seconds; the caller can then
+        retry with the same id.
         """
         chosen = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(chosen))
@@ -287,10 +288,10 @@ class Requests:
         return _told(Answer(answer.ok, await self._routing.encryption.open(answer.value)))
 
     async def _checked_payload(self, run_id: RunId, noun: str, name: str, payload: object) -> bytes:
-        """Return the packed payload of a signal or an update; `InvalidInput` if it does not fit.
+        """Validate and pack the payload of a signal, update or callback. Raises `InvalidInput` if it is invalid.
 
-        A member with the workflow's code checks it. If none can be reached, it is accepted as it is:
-        a mailbox stays open while the application is down, and the run's owner checks again.
+        A member that has the workflow's code validates it. If none is reachable, the payload is accepted
+        unchecked, so that mailboxes stay open while the application is down. The run's owner validates it again.
         """
         group = self._routing.group_of(run_id)
         plain = self._starts.portable(payload)
@@ -321,7 +322,7 @@ class Requests:
         return await self._check(group, chosen, noun, name, payload)
 
     async def _answer(self, group: GroupId, run_id: RunId, update_id: str) -> Answer | None:
-        """Return the answer to an update, None while there is none."""
+        """Return the response to an update, or None if there is none yet."""
         if not self._routing.is_here(group):
             there = await self._routing.ask(group, "run.answer", [run_id, update_id])
             return None if there is None else Answer(*cast("tuple[bool, Value]", there))
@@ -344,32 +345,34 @@ class Requests:
 
     # -------------------------------------------------------------- callbacks
     async def complete_callback(self, token: str, value: object) -> None:
-        """Complete a step of a run with its result; `InvalidInput` if it does not fit the declared type."""
+        """Complete a callback with a result. Raises `InvalidInput` if it does not match the declared type."""
         run_id, data = _run_of(token), None
         if self._starts.rules() is CURRENT:
             try:
                 key = last_key(token_of(token).path)
                 data = await self._checked_payload(run_id, "callback", key, value)
             except InvalidInput:
-                await self.beat_callback(token)  # Only the holder of the token learns the type.
+                await self.beat_callback(
+                    token
+                )  # Verify the token before the error reveals the type.
                 raise
             except (UnknownRun, ResultExpired):
-                pass  # The group refuses it, in its own words.
+                pass  # The group rejects the command with its own error.
         data = data or await self._stored(run_id, pack_value(self._starts.portable(value)))
         await self._say(run_id, CompleteCallback(token, True, data))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
-        """Complete a step of a run with a failure."""
+        """Complete a callback with a failure."""
         data = pack_value(failure_of(error))
         data = await self._stored(_run_of(token), data, failure=True)
         await self._say(_run_of(token), CompleteCallback(token, False, data))
 
     async def beat_callback(self, token: str) -> None:
-        """Report that the holder of a token still works on it."""
+        """Record a heartbeat from the holder of a callback's token."""
         await self._say(_run_of(token), BeatCallback(token))
 
     async def _say(self, run_id: RunId, command: Command, by: str = "") -> Result:
-        """Put a command through the log of a run's group."""
+        """Propose a command to the run's group."""
         return await self._routing.say(run_id, command.encode(), by)
 
 

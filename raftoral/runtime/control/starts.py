@@ -1,7 +1,7 @@
-"""From a request for a run to the command that starts it.
+"""Builds the `StartRun` command for a start request.
 
-Owns the resolving: the version, the input as it is stored, the cells that are searched, how long the
-run is kept. Users and messages between groups come through here alike.
+This module resolves the version, the stored form of the input, the searchable checkpoints and the retention
+periods. Requests from users and messages between groups both pass through it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Starts:
-    """The starts of one node."""
+    """Builds the start commands of one node."""
 
     routing: Routing
     loader: Loader
@@ -52,12 +52,12 @@ class Starts:
         request: str = "",
         rules: Rules | None = None,
     ) -> StartRun:
-        """Return the command that starts a run; no version is the newest one there is now.
+        """Return the command that starts a run. If ``version`` is None, use the version for new runs.
 
-        Raises `UnknownDefinition` or `InvalidInput`, or `Unavailable` if no node can say which.
+        Raises `UnknownDefinition` or `InvalidInput`, or `Unavailable` if no node can be reached to check.
         """
         definition = await self.definitions.find(name, version, run_id)
-        if policy in (RESUME, RESUME_ANEW):  # The child exists, perhaps since before an upgrade.
+        if policy in (RESUME, RESUME_ANEW):  # The child already exists, and may predate an upgrade.
             rules = await self.rules_for(run_id)
         rules = rules or self.rules()
         checked = await self._checked(run_id, definition, given, rules)
@@ -81,7 +81,7 @@ class Starts:
     async def _checked(
         self, run_id: RunId, definition: Definition, given: object, rules: Rules
     ) -> Value:
-        """Return an input as it is stored. Without the workflow's code, ask a member of the run's group."""
+        """Validate an input and return its stored form. Without the workflow's code, call a member that has it."""
         name, version = definition.name, definition.version
         checked = self.loader.checked_input(definition, given, rules)
         if definition.kind == "rwf" or rules is not CURRENT or self.loader.own(name, version):
@@ -94,29 +94,29 @@ class Starts:
                 [name, version, checked],
             )
         except (UnknownDefinition, Unavailable):
-            return checked  # Runs may start while the application is down; its code checks then.
+            return checked  # Runs may start while the application is down. Its code validates the input later.
 
     async def check_here(self, name: str, version: int, given: Value) -> Value:
-        """Return an input as it is stored, for a node that lacks the workflow's code."""
+        """Validate an input and return its stored form, on behalf of a node that lacks the workflow's code."""
         definition = await self.definitions.find(name, version)
         if missing := self.loader.missing(definition):
             raise UnknownDefinition(missing)
         return self.loader.checked_input(definition, given)
 
     def portable(self, value: object) -> Value:
-        """Return a caller's value in a form that all nodes read."""
+        """Convert a caller's value to a form that all nodes can read."""
         rules = self.rules()
         if rules is not CURRENT and is_from_elsewhere(value):
-            # A client then sends what the serializers of its objects make.
+            # On this error, a client resends the value using its objects' own serializers.
             raise InvalidInput(f"this cluster reads no {NO_TAGS} until its upgrade is finished")
         return rules.values.data(value)
 
     def rules(self) -> Rules:
-        """Return the rules of a run that starts now."""
+        """Return the rules for a run that starts now."""
         return for_new_runs(management.cluster_format(self.routing.topology))
 
     async def rules_for(self, run_id: RunId) -> Rules:
-        """Return the rules by which a start has to store its input to join that run, if there is one."""
+        """Return the rules under which a start must store its input to join the run, if that already exists."""
         if self.rules() is CURRENT:
             with suppress(UnknownRun, ResultExpired):
                 group, routing = self.routing.group_of(run_id), self.routing
@@ -129,7 +129,7 @@ class Starts:
         return self.rules()
 
     def retention(self, definition: Definition) -> tuple[Millis, Millis]:
-        """Return how long a run's history and its id are kept: as its workflow says, or this node."""
+        """Return the retention periods of a run's history and id: the workflow's, or else this node's defaults."""
         history, id_ = self.loader.retention(definition)
         return (
             Millis(history or millis_of(self.config.retention)),
@@ -137,10 +137,10 @@ class Starts:
         )
 
     def conflict(self, start: StartRun, code: Workflow[Any, Any] | str | None) -> str:
-        """Return why a run that begins now would not run the code of this application; empty if it may.
+        """Return an error message if the run would execute other code than this application's, else "".
 
-        That matters to a caller who gave the ``code``, and where no other node could have the code. Another
-        process gives its code as ``VERSION:MEANING_HASH``.
+        That matters if the caller passed its ``code``, or if no other node could have the deployed code. A caller
+        in another process passes its code as ``VERSION:MEANING_HASH``.
         """
         if isinstance(code, str):
             version, _, meaning = code.partition(":")

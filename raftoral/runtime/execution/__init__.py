@@ -1,1 +1,1 @@
-"""What a node does for the live runs of its groups: it replays them and runs their activities."""
+"""Replays the live runs of a node's groups and runs their activities."""

@@ -1,4 +1,4 @@
-"""Which run is looked at next: one that something happened to, or one of a backlog, in turn."""
+"""Chooses the next run to process, alternating between runs with new events and the backlog."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ if TYPE_CHECKING:
 
 
 class Agenda:
-    """The runs to look at, each once, the longest waiting first.
+    """Two FIFO queues of runs that need processing, each without duplicates.
 
-    A backlog is what comes to a node many at once: with its start, or from an owner that was lost.
-    A caller that starts or signals a run does not wait for it, and no load lets it wait for ever.
+    The backlog holds runs that arrive in bulk, when the node starts or takes over from a lost owner. Alternating
+    between the queues means that a start or a signal does not wait for the backlog, and that load cannot starve
+    it.
     """
 
     def __init__(self) -> None:
@@ -27,15 +28,15 @@ class Agenda:
         return bool(self._events or self._backlog)
 
     def add(self, run_id: RunId) -> None:
-        """Note a run that something happened to."""
+        """Queue a run that has a new event."""
         self._events[run_id] = None
 
     def add_backlog(self, run_ids: Iterable[RunId]) -> None:
-        """Note runs that came many at once."""
+        """Queue runs that arrived in bulk."""
         self._backlog.update(dict.fromkeys(run_ids))
 
     def next(self) -> RunId | None:
-        """Take out the run to look at next; None if there is none."""
+        """Remove and return the next run to process, or None if both queues are empty."""
         first, second = self._events, self._backlog
         if not (first or second):
             return None
@@ -45,6 +46,6 @@ class Agenda:
         return (first or second).popitem(last=False)[0]
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Empty both queues."""
         self._events.clear()
         self._backlog.clear()

@@ -1,4 +1,4 @@
-"""When to look at which run again: moments on the group's clock, which may jump."""
+"""Wake-up times for runs, measured on the group's clock."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
     from raftoral.ids import Millis, RunId
 
 ALARM_S: Final = 1.0
-"""How soon the group's clock is looked at again, at the latest: it may jump."""
+"""The maximum interval between two checks of the group's clock, which may jump."""
 
 
 THIN_ABOVE: Final = 100
 
 
 class Alarms:
-    """The moments at which waits of runs are looked at, and one handle of the loop for the earliest."""
+    """A heap of wake-up times for the waits of runs, with one event loop timer for the earliest."""
 
     def __init__(
         self,
@@ -29,9 +29,9 @@ class Alarms:
         ring: Callable[[], None],
         wanted: Callable[[RunId], bool],
     ) -> None:
-        """``ring`` is called in the loop when some may be due; it asks for `due`.
+        """``ring`` is called on the loop when alarms may be due, and should call `due`.
 
-        ``wanted`` says which runs still matter.
+        ``wanted`` returns whether a run's alarms are still needed.
         """
         self._loop = loop
         self._now = now
@@ -45,8 +45,8 @@ class Alarms:
         return len(self._heap)
 
     def later(self, run_id: RunId, path: str, at: Millis) -> None:
-        """Come back at ``at`` to what a run waits for at ``path``."""
-        # Runs of one workflow wait at the same paths: one text for a hundred thousand of them.
+        """Set an alarm at time ``at`` for the run's wait at ``path``."""
+        # Runs of one workflow wait at the same paths, so many thousands of alarms can share one string.
         heapq.heappush(self._heap, (at, run_id, sys.intern(path)))
         if len(self._heap) > self._thin_above:
             self._thin()
@@ -54,7 +54,7 @@ class Alarms:
             self._set()
 
     def due(self) -> Iterator[tuple[RunId, str]]:
-        """Yield the runs and paths whose moment has come, and forget it."""
+        """Remove the alarms that are due, and yield the run and path of each."""
         if self._heap:
             now = self._now()
             while self._heap and self._heap[0][0] <= now:
@@ -63,7 +63,7 @@ class Alarms:
             self._set()
 
     def _thin(self) -> None:
-        """Keep the earliest moment of each path that still matters: it is looked at again then."""
+        """Keep only the earliest alarm for each path of a live run. Its wait is processed again at that time."""
         earliest: dict[tuple[RunId, str], Millis] = {}
         for at, run_id, path in self._heap:
             if self._wanted(run_id):
@@ -73,7 +73,7 @@ class Alarms:
         self._thin_above = 2 * len(self._heap) + THIN_ABOVE
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all alarms."""
         self._heap.clear()
         if self._handle is not None:
             self._handle.cancel()

@@ -1,12 +1,16 @@
-"""Runs one attempt of an activity, outside replay.
+"""Runs the attempts of activities, outside of replay.
 
-Owns the way into the application and back: a coroutine function runs on the application's loop, a
-plain one in a thread, or in a process if it asks for one. The rules it keeps: an activity gets
-copies of its arguments, so it cannot change the workflow's variables; an activity always ends in a
-value that can be stored or in a failure; an attempt ends once.
+An async activity runs on the application's event loop. A synchronous one runs in a thread, or in a worker process
+if it is declared that way.
 
-The first two ways cross between two loops, and waking the other one costs more than all the rest of
-a short step. So what goes one way in one turn of a loop shares a wake-up.
+Invariants:
+
+- An activity receives copies of its arguments, so it cannot modify the workflow's variables.
+- An activity always ends with a storable value or with a failure.
+- An attempt ends only once.
+
+Waking another event loop costs more than the rest of a short step, so all messages that go in one direction
+during one loop iteration share a wake-up.
 """
 
 from __future__ import annotations
@@ -50,15 +54,15 @@ log = logging.getLogger("raftoral.activities")
 log.addFilter(escape_record)
 
 GRACE_S: Final = 5.0
-"""How long an attempt that was asked to end may go on."""
+"""How long an attempt may keep running after a request to stop."""
 
 _UNCHANGEABLE = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class Outcome(NamedTuple):
-    """How an attempt ended: with a result that can be stored, or with a stored failure.
+    """The outcome of an attempt: a result or a failure, in stored form.
 
-    ``error`` is what the activity raised, for the log.
+    ``error`` is the exception that the activity raised, for logging.
     """
 
     ok: bool
@@ -69,16 +73,18 @@ class Outcome(NamedTuple):
 CANCELLED: Final = Outcome(False, decisions.STOPPED)
 
 Done: TypeAlias = "Callable[[Sequence[tuple[Attempt, Outcome | None]]], None]"
-"""Called, in the node's loop, with attempts that ended. None is neither a success nor a failure: the
-application stops, or the attempt has a ``refusal``."""
+"""Called on the node's loop with finished attempts. An outcome of None is neither success nor failure.
+
+It means that the application is stopping, or that the attempt has a ``refusal``.
+"""
 
 
 Parts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
-"""Called, in the node's loop, with results of parts that are to be settled: `Attempt.settled` answers."""
+"""Called on the node's loop with the results of parts to settle. The receiver calls `Attempt.settled`."""
 
 
 class Attempt:
-    """One attempt under way; ``token`` is the name that its owner gave it."""
+    """A running attempt. ``token`` is an opaque value by which the caller identifies it."""
 
     __slots__ = (
         "_attempts", "begun_at", "call", "context", "cut_short", "done", "effect", "gone", "job", "noted", "over", "packed",
@@ -100,14 +106,14 @@ class Attempt:
         self.done = done
         self.token = token
         self.noted = context.pulse.told
-        """What of its heartbeats the group knows, or is on its way there."""
+        """The last heartbeat that was proposed to the group."""
         self.over = False
         self.packed = b""
-        """The bytes of its result, once it has returned one in this process."""
+        """The serialized result, once the activity has returned in this process."""
         self.cut_short = False
-        """Whether it ends behind a part, so that nothing but a result counts as its outcome."""
+        """Whether the attempt is being ended after a part. Only a success then counts as its outcome."""
         self.settling: dict[str, Future[None]] = {}
-        """The parts of its work that wait until their results are settled."""
+        """The parts that are waiting for their results to be settled."""
         self.stopping = False
         self.begun_at: float | None = None
         self.call: Callable[[], Any] | None = None
@@ -116,13 +122,13 @@ class Attempt:
         self.job: Job | None = None
         self.timer: asyncio.Handle | None = None
         self.variables = Context()
-        """Empty at first: whatever is current in the node's loop belongs to another caller or run."""
+        """Initially empty: the context of the node's loop belongs to another caller or run."""
         self.refusal: StepRefused | None = None
-        """Why this process cannot do the step, if that is why the attempt has no outcome."""
+        """Set if the attempt has no outcome because this process cannot run the step."""
         self._attempts = attempts
 
     def settled(self, part: str, refusal: RaftoralError | None = None) -> None:
-        """Let the attempt go on behind a part: its result is settled, or cannot be, because of ``refusal``."""
+        """Resume the attempt after a part was settled, or raise ``refusal`` in it if the part was rejected."""
         self.context.pulse.beat(b"")
         future = self.settling.pop(part, None)
         if future is None or not future.set_running_or_notify_cancel():
@@ -134,36 +140,36 @@ class Attempt:
             future.set_exception(refusal)
 
     def end_if_it_rests(self, kept_back: Collection[str]) -> None:
-        """End it without an outcome if it only waits behind these parts: another node goes on from there."""
+        """End the attempt without an outcome if it is blocked only on these parts. Another node resumes it."""
         if self.context.memory.rests(kept_back):
             self.cut_short = self.context.pulse.cancelled = True
             self.cancel_parts()
 
     def cancel_parts(self) -> None:
-        """Let the activity wait for no result of a part any more."""
+        """Cancel the futures of all parts that are waiting to be settled."""
         while self.settling:
             self.settling.popitem()[1].cancel()
 
     def stop(self, *, cut: bool) -> None:
-        """Let the attempt know that its branch was cancelled; `done` is called with how it ends.
+        """Notify the attempt that its branch was cancelled. `done` is still called with its outcome.
 
-        It may go on to its end unless it is ``cut``: then it is asked to end, and given up after the
-        grace time.
+        With ``cut``, the attempt is interrupted, and is abandoned after `GRACE_S`. Otherwise it may run to
+        completion.
         """
         self.context.pulse.cancelled = True
         if cut:
             self._attempts.stop(self)
 
     def cancel(self) -> None:
-        """Give the attempt up: `done` is not called. In a thread it goes on to its end."""
+        """Abandon the attempt without calling `done`. An activity in a thread still runs to completion."""
         if not self.over:
             self._attempts.give_up(self)
 
 
 class Attempts:
-    """Runs attempts for one node.
+    """Runs the attempts of one node.
 
-    ``application`` is the loop that async activities run on; each plain one has up to ``threads`` threads.
+    Async activities run on the loop ``application``. Each synchronous activity has up to ``threads`` threads.
     """
 
     def __init__(
@@ -173,7 +179,7 @@ class Attempts:
         threads: int,
         processes: int = 1,
     ) -> None:
-        """Called in the node's loop, where all methods belong."""
+        """Must be called on the node's loop, like all other methods."""
         self._registry = registry
         self.loop = asyncio.get_running_loop()
         self._there = LoopQueue(application, self._begin_all)
@@ -187,11 +193,11 @@ class Attempts:
         self.together = PhaseBatch()
 
     def clock(self) -> float:
-        """Return the monotonic seconds that limits are counted in."""
+        """Return the monotonic time, in seconds, by which timeouts are measured."""
         return self.loop.time()
 
     def function_of(self, activity: str) -> Callable[..., Any] | None:
-        """Return the function that is registered under a name."""
+        """Return the function that is registered for an activity name, or None."""
         found = self._registry.activities.get(activity)
         return None if found is None else found.function
 
@@ -205,12 +211,12 @@ class Attempts:
         gone: Callable[[], None] | None = None,
         started: RunStarted | None = None,
     ) -> Attempt:
-        """Begin one attempt; ``done`` is called once, in a later turn, unless it is cancelled.
+        """Start an attempt. Unless it is cancelled, ``done`` is called once, in a later loop iteration.
 
-        The failure is what the activity raises; ``Timeout`` and ``HeartbeatTimeout`` after the
-        attempt's limits, counted from when a thread or process is free for it; and ``BadResult``
-        for a result that cannot be stored. ``gone`` is called once its code runs no more, which may be much
-        later if it is in a thread, or will never run.
+        The attempt fails with the exception that the activity raises, with ``Timeout`` or ``HeartbeatTimeout`` if
+        it exceeds a limit, or with ``BadResult`` if its result cannot be stored. Limits count from the time when
+        a thread or process becomes available. ``gone`` is called once the activity's code has stopped running or
+        will never run, which for a thread may be much later than ``done``.
         """
         attempt = Attempt(self, effect, context, done, token, gone)
         workflow, generation = (started.name, started.generation) if started else ("", 0)
@@ -224,7 +230,7 @@ class Attempts:
             self._leave(attempt)
         else:
             if effect.options.within is not None or effect.options.heartbeat is not None:
-                # In a later turn: if it is late by now, its owner does not know of it yet.
+                # Deferred: the attempt may already be overdue, and the caller has not registered it yet.
                 attempt.timer = self.loop.call_soon(self._watch, attempt)
         return attempt
 
@@ -275,9 +281,9 @@ class Attempts:
         job = attempt.job = Job(request, context.pulse, begun, done, refused)
         self._workers.run(attempt.job)
 
-    # -------------------------------------------------------------- parts of its work
+    # -------------------------------------------------------------- parts
     def _settle(self, attempt: Attempt, parts: Parts, part: str, value: Value) -> Future[None]:
-        """Have the result of a part settled; called from any thread."""
+        """Submit the result of a part for settlement. May be called from any thread."""
         future: Future[None] = Future()
         if not self._parts.send((attempt, parts, part, value, future)):
             future.cancel()
@@ -296,15 +302,15 @@ class Attempts:
 
     # -------------------------------------------------------------- in a thread
     def _in_thread(self, attempt: Attempt) -> None:
-        """Run a plain activity; what no future can carry becomes a failure of that name."""
+        """Run a synchronous activity. Any exception, even one that a future cannot carry, becomes a failure."""
         assert attempt.call is not None
         attempt.begun_at = self.loop.time()
         try:
             result = attempt.call()
             if inspect.isawaitable(result):
-                # A plain function around a coroutine function, as many decorators make.
+                # A synchronous wrapper around a coroutine function, as many decorators produce.
                 attempt.call = lambda: result
-                # This thread is still inside the first one, and no task may enter it meanwhile.
+                # This thread is still inside the original context, so a task cannot enter it.
                 attempt.variables = attempt.variables.copy()
                 self._to_application(attempt)
                 return
@@ -312,14 +318,14 @@ class Attempts:
         except BaseException as error:
             outcome = _failed(attempt, error)
         self._back.send((attempt, outcome))
-        del outcome  # The traceback of its error holds this frame.
+        del outcome  # Break a cycle: the error's traceback references this frame.
         self._leave(attempt)
 
     def _task_left(self, attempt: Attempt, _task: asyncio.Task[None]) -> None:
         self._leave(attempt)
 
     def _leave(self, attempt: Attempt) -> None:
-        """Say once that the code of an attempt runs no more, or will never run; called from any thread."""
+        """Report, once, that the attempt's code has stopped or will never run. May be called from any thread."""
         gone, attempt.gone = attempt.gone, None
         if gone is not None:
             self._left.send(gone)
@@ -330,7 +336,7 @@ class Attempts:
             self._back.send((attempt, None))
 
     def _begin_all(self, attempts: Sequence[Attempt]) -> None:
-        """In the application's loop: begin those attempts, stop those that are given up."""
+        """Start these attempts, or cancel those that were stopped. Runs on the application's loop."""
         loop = self._there.loop
         for attempt in attempts:
             if attempt.task is not None:
@@ -345,7 +351,7 @@ class Attempts:
                     attempt.task.add_done_callback(partial(self._task_left, attempt))
 
     async def _on_application(self, attempt: Attempt) -> None:
-        """Await an async activity; its `sys.exit` must not stop the application's loop."""
+        """Await an async activity. A `sys.exit` in it must not stop the application's loop."""
         assert attempt.call is not None
         attempt.begun_at = attempt.begun_at or self.loop.time()
         outcome: Outcome | None = None
@@ -361,16 +367,16 @@ class Attempts:
                 False, ["CancelledError", "something that it waited for was cancelled", {}]
             )
         except (KeyboardInterrupt, GeneratorExit):
-            raise  # The application ends, and with it its loop.
+            raise  # The application is exiting, and its loop with it.
         except BaseException as error:
             outcome = _failed(attempt, error)
         finally:
             self._back.send((attempt, outcome))
-            del outcome  # The traceback of its error holds this frame.
+            del outcome  # Break a cycle: the error's traceback references this frame.
 
-    # -------------------------------------------------------------- back in the node's loop
+    # -------------------------------------------------------------- on the node's loop
     def _end_all(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
-        """Report all attempts that ended since the last turn."""
+        """Report all attempts that have finished since the last loop iteration."""
         by_owner: dict[Done, list[tuple[Attempt, Outcome | None]]] = {}
         now = self.loop.time()
         for attempt, outcome in ended:
@@ -392,9 +398,9 @@ class Attempts:
                 done(some)
 
     def _counted(self, attempt: Attempt, failed: Outcome) -> Outcome | None:
-        """Log and count a failure, and return it; None if it is not the activity's own."""
+        """Log, count and return a failure. Return None if the activity did not cause it."""
         if self._interrupts or attempt.cut_short:
-            return None  # It probably failed because this node stops.
+            return None  # It probably failed because this node is stopping.
         if is_due_to_exit(failed.error):
             attempt.refusal = _exit_refusal(attempt, failed)
             return None
@@ -412,7 +418,7 @@ class Attempts:
         attempt.cancel_parts()
         memory = attempt.context.memory
         if memory.settle is not None:
-            memory.settle = _too_late  # It held the attempt, in a cycle.
+            memory.settle = _too_late  # Break the reference cycle with the attempt.
         if attempt.timer is not None:
             attempt.timer.cancel()
         if attempt.job is not None:
@@ -420,7 +426,7 @@ class Attempts:
             self._leave(attempt)
 
     def _watch(self, attempt: Attempt) -> None:
-        """Fail an attempt whose time is up; else look again when it may be."""
+        """Fail the attempt if it has exceeded a time limit. Otherwise schedule the next check."""
         options, now = attempt.effect.options, self.loop.time()
         begun = now if attempt.begun_at is None else attempt.begun_at
         soonest = None
@@ -440,7 +446,7 @@ class Attempts:
         attempt.timer = self.loop.call_later(soonest, self._watch, attempt)
 
     def stop(self, attempt: Attempt) -> None:
-        """Ask an attempt to end, and wait for its outcome for the grace time at most."""
+        """Request that an attempt stops, and wait at most `GRACE_S` for its outcome."""
         if attempt.over or attempt.stopping:
             return
         attempt.stopping = True
@@ -457,10 +463,10 @@ class Attempts:
             self._there.send(attempt)
 
     def interrupt(self, attempt: Attempt) -> None:
-        """Have an attempt end because this node stops; only a result still counts as its outcome.
+        """Interrupt an attempt because this node is stopping. Only a success still counts as its outcome.
 
-        An async activity is cancelled and a process is ended. A plain activity can only read in its context
-        that it is to end, and goes on until it does.
+        An async activity is cancelled, and a worker process is killed. An activity in a thread cannot be
+        interrupted: it runs until it checks its context for the cancellation, or finishes.
         """
         self._interrupts = True
         attempt.context.pulse.cancelled = True
@@ -474,26 +480,26 @@ class Attempts:
             self._there.send(attempt)
 
     def give_up(self, attempt: Attempt) -> None:
-        """Cancel an attempt that is not over, without a report."""
+        """Cancel an unfinished attempt without reporting an outcome."""
         self._over(attempt)
         self._let_go(attempt)
 
     def _let_go(self, attempt: Attempt) -> None:
-        """Stop what an attempt that is over still does, as far as that is possible."""
+        """Stop the code of an attempt that is over, as far as possible."""
         if attempt.thread is not None and attempt.thread.cancel():
-            self._leave(attempt)  # It waited for a thread.
+            self._leave(attempt)  # It was still waiting for a thread.
             return
         if attempt.job is None and (attempt.thread is None or attempt.task is not None):
             self._there.send(attempt)
 
     def close(self) -> None:
-        """Take no more work; threads that still run are left to end by themselves."""
+        """Stop accepting work. Running threads are left to finish."""
         self._threads.close()
         self._workers.close()
 
 
 def _too_late(_part: str, _value: Value) -> Future[None]:
-    """Settle no part: the attempt is over."""
+    """Reject a part of an attempt that is over."""
     future: Future[None] = Future()
     future.cancel()
     return future
@@ -513,7 +519,7 @@ def _call_all(them: Sequence[Callable[[], None]]) -> None:
 def _copied(
     args: tuple[Any, ...], kwargs: Sequence[tuple[str, Any]]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return copies of the arguments; immutable ones are not copied."""
+    """Return deep copies of the arguments. Immutable arguments are not copied."""
     if not kwargs and _UNCHANGEABLE.issuperset(map(type, args)):
         return args, {}
     return deepcopy((args, dict(kwargs)))
@@ -533,7 +539,7 @@ def _failed(attempt: Attempt, error: BaseException) -> Outcome:
 
 
 def _exit_refusal(attempt: Attempt, outcome: Outcome) -> StepRefused:
-    """Return why a step waits for the next process: this one exits, and Python has closed what it needs."""
+    """Log and return the refusal for a step that failed because the interpreter is shutting down."""
     context, activity = attempt.context, attempt.effect.call.activity
     reason = (
         f"activity {activity} (step `{context.path}`) raised RuntimeError after the main thread of its "
@@ -545,7 +551,7 @@ def _exit_refusal(attempt: Attempt, outcome: Outcome) -> StepRefused:
 
 
 def _unreadable_refusal(attempt: Attempt) -> StepRefused:
-    """Return why a step waits for other code: this one's types cannot hold a part that it has stored."""
+    """Return the refusal for a step whose stored parts cannot be read as the types in this code."""
     context, activity = attempt.context, attempt.effect.call.activity
     return StepRefused(
         context.path, refusal(activity, context.path, context.memory.unreadable), ran=True
@@ -553,7 +559,7 @@ def _unreadable_refusal(attempt: Attempt) -> StepRefused:
 
 
 def report(attempt: Attempt, outcome: Outcome) -> None:
-    """Log an attempt that failed, with the traceback if its code raised: one record for each attempt."""
+    """Log one record for a failed attempt, with the traceback if the activity raised."""
     context, effect = attempt.context, attempt.effect
     failure = as_error(outcome.value)
     policy = effect.options.policy

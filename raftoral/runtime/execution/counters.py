@@ -1,4 +1,4 @@
-"""What a node counts while it works, as plain numbers. Only the node's loop writes them, so there is no lock."""
+"""The counters for a node's metrics. Only the node's loop writes them, so they need no lock."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ BOUNDS: Final = (
     600.0,
 )
 KINDS_MAX: Final = 1_000
-"""So many pairs of an activity and an error are counted apart: an application may put an id into the name of one."""
+"""The maximum number of distinct (activity, error) pairs. An application may put ids into error names."""
 
 
 class Times:
-    """How many durations lie up to each of `BOUNDS` and above, and their sum in seconds."""
+    """A histogram of durations in seconds, with one bucket for each of `BOUNDS` and one for larger values."""
 
     def __init__(self) -> None:
         self.counts, self.sum = [0] * (len(BOUNDS) + 1), 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one."""
+        """Record one duration."""
         self.counts[bisect_left(BOUNDS, seconds)] += 1
         self.sum += seconds
 
 
 @dataclass
 class Counters:
-    """Since the start of the process; of the runs that it owned."""
+    """Totals since the process started, for the runs that this node owned."""
 
     attempts: defaultdict[str, Times] = field(default_factory=lambda: defaultdict(Times))
     failures: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -53,6 +53,6 @@ class Counters:
     elections: int = 0
 
     def failed(self, activity: str, error: str) -> None:
-        """Count an attempt that has failed."""
+        """Count a failed attempt."""
         has_room = len(self.failures) < KINDS_MAX or (activity, error) in self.failures
         self.failures[activity, error if has_room else "other"] += 1

@@ -1,7 +1,7 @@
-"""Gives activities what Django gives requests, if the application has set Django up.
+"""Gives activities the same setup and cleanup as Django requests, if the application uses Django.
 
-Connections are checked before an attempt and closed after it, and helper processes run `django.setup()`.
-A process that does not use Django never imports it here.
+Connections are checked before an attempt and closed after it, and helper processes run `django.setup()`. This
+module never imports Django in a process that does not use it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.activities")
 
 _DATABASES: Final = "_RAFTORAL_DJANGO_DATABASES"
-"""Asks a helper process to set Django up. It holds the databases' names, which a test runner changes."""
+"""Environment variable that makes a helper process set up Django.
+
+It holds the database names, because a test runner changes them.
+"""
 
 
 def in_use() -> bool:
@@ -29,7 +32,7 @@ def in_use() -> bool:
 
 
 def like_a_request(call: Callable[[], Any]) -> Callable[[], Any]:
-    """Return the call of an activity, with the cleanup that a request gets."""
+    """Wrap an activity call in the cleanup that Django performs around a request."""
 
     async def on_loop(work: Callable[[], Any] = call) -> Any:
         from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
@@ -48,14 +51,14 @@ def like_a_request(call: Callable[[], Any]) -> Callable[[], Any]:
             result = call()
         finally:
             _clean_up()
-        # A plain function around a coroutine function does its work only when that is awaited.
+        # A synchronous wrapper around a coroutine function does its work only when the result is awaited.
         return on_loop(lambda: result) if inspect.isawaitable(result) else result
 
     return on_loop if inspect.iscoroutinefunction(call) else in_thread
 
 
 def _clean_up(*, thread_ends: bool = False) -> None:
-    """Do what Django's request signals do. An error here must not change the outcome of the attempt."""
+    """Clean up like Django's request signals. An error here must not change the outcome of the attempt."""
     try:
         if (db := sys.modules.get("django.db")) is not None:
             db.reset_queries()
@@ -70,20 +73,20 @@ def _clean_up(*, thread_ends: bool = False) -> None:
 
 
 def environment() -> dict[str, str] | None:
-    """Return the environment for a helper process that imports the application; None to inherit this one's."""
+    """Return the environment for a helper process that imports the application, or None to inherit ours."""
     if not in_use():
         return None
     from django.conf import settings
 
     module = getattr(settings, "SETTINGS_MODULE", None) or os.environ.get("DJANGO_SETTINGS_MODULE")
     if module in (None, "__main__"):
-        return None  # `settings.configure()`: only the application's own modules can repeat that.
+        return None  # `settings.configure()` was used, which only the application's own modules can repeat.
     names = {alias: str(db["NAME"]) for alias, db in settings.DATABASES.items() if db.get("NAME")}
     return {**os.environ, "DJANGO_SETTINGS_MODULE": str(module), _DATABASES: json.dumps(names)}
 
 
 def set_up() -> None:
-    """In a helper process: set Django up as its parent has, unless that is done or not needed."""
+    """In a helper process, set up Django as the parent did, unless that is already done or not needed."""
     names = os.environ.get(_DATABASES)
     if names is None:
         return

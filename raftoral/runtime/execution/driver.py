@@ -1,8 +1,8 @@
-"""Carries out what the runs of one group need of their owner, and gives them the results.
+"""Performs the actions of the `RunOwner` objects of one group, and feeds the results back to them.
 
-Nothing is decided here: `raftoral.owner.core` says for each run what to begin, to stop and to propose.
-This driver adds what a core cannot see: whether the group's leader is heard, whether this node is to
-leave, and how the settlements of many runs share an entry.
+`raftoral.owner.core` decides what to start, stop and propose for each run. The driver adds what a single run
+cannot see: whether the group's leader is reachable, whether this node is leaving, and the batching of many runs'
+settlements into one log entry.
 """
 
 from __future__ import annotations
@@ -68,9 +68,9 @@ MANY_MAX: Final = 256
 
 @dataclass(slots=True)
 class CachedRun:
-    """A run that has not ended, on this node: its core, its definition, its attempts and permits by path.
+    """A live run in memory: its state machine, its definition, and its attempts and permits by path.
 
-    ``id`` is the very text that the executor keeps, so that alarms hold no copies.
+    ``id`` is the same string object as the executor's key, so that alarms hold no copies of it.
     """
 
     id: RunId
@@ -79,16 +79,16 @@ class CachedRun:
     attempts: dict[str, Attempt] = field(default_factory=dict)
     permits: dict[str, Permit] = field(default_factory=dict)
     cut: bool = False
-    """Whether an attempt ended without an outcome: the next one is another one for its activity."""
+    """Whether an attempt ended without an outcome, so that the next attempt needs a new number."""
     unfit: str = ""
-    """The meaning of a correction that its history does not fit."""
+    """The meaning hash of an amendment that is incompatible with the run's history."""
     vault: Vault | None = None
-    """Its plain values, if it is encrypted and this node has the codec."""
+    """The run's plaintext values, if it is encrypted and this node has the codec."""
 
     def give_up(self, path: str) -> None:
-        """Cancel the attempt of a step, or its waiting for a permit.
+        """Cancel a step's attempt, or its request for a permit.
 
-        In a thread an attempt goes on, and its answer is dropped. Its permit goes back once it has ended.
+        An attempt in a thread keeps running, and its result is discarded. Its permit is released when it finishes.
         """
         attempt, permit = self.attempts.pop(path, None), self.permits.pop(path, None)
         if attempt is not None:
@@ -97,12 +97,12 @@ class CachedRun:
             permit.give_back()
 
     def give_up_attempts(self) -> None:
-        """Cancel the attempts under way, and those that wait for permits."""
+        """Cancel all running attempts and all requests for permits."""
         for path in (*self.attempts, *self.permits):
             self.give_up(path)
 
     def close(self) -> None:
-        """Drop the generators and the attempts under way."""
+        """Close the replay and cancel the running attempts."""
         self.cut |= bool(self.attempts)
         self.give_up_attempts()
         if self.vault is not None:
@@ -113,7 +113,7 @@ class CachedRun:
 
 
 class Driver:
-    """Acts for the runs of one group that this node owns."""
+    """Performs the actions for the runs that this node owns in one group."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class Driver:
         alarms: Alarms,
         attempted: Callable[[list[RunId]], None],
     ) -> None:
-        """``attempted`` is called with the runs of which attempts have just ended."""
+        """``attempted`` is called with the ids of the runs whose attempts have just made progress or ended."""
         self._port = port
         self._loader = loader
         self._attempts = attempts
@@ -132,21 +132,21 @@ class Driver:
         self._alarms = alarms
         self._attempted = attempted
         self.settlements: list[tuple[tuple[CachedRun, Settle, int], Settle]] = []
-        """Those that wait for `flush`, each with what is proposed for it, which differs for an encrypted run."""
+        """The settlements waiting for `flush`, each with its proposed form, which differs if it is encrypted."""
         self._unaware: dict[RunId, None] = {}
         self.passed_on: set[RunId] = set()
-        """The runs that came here because others refused them, and of which no step has ended since."""
+        """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
         self.to_adopt: dict[RunId, Run] = {}
-        """The runs without an owner that this node is to ask for."""
+        """Ownerless runs that this node should try again to adopt."""
         self.leaves = False
-        """Whether this node is to leave or to stop, so that it begins no attempts."""
+        """Whether this node is leaving or stopping, and therefore starts no attempts."""
         self.has_deadline = False
-        """Whether it stops or leaves the cluster. A move for balance waits for attempts without a limit."""
+        """Whether it is stopping or leaving the cluster. Rebalancing waits for attempts without a time limit."""
         self.closed = False
-        """Whether this node has left the group: answers that come now are for nobody."""
+        """Whether this node has left the group. Responses that arrive afterwards are ignored."""
 
     def act(self, live: CachedRun) -> None:
-        """Do what the owner of a run has to do next, if this node is the owner."""
+        """Perform the run's next actions, if this node is its owner."""
         ready = self._ready(live)
         if ready is NOTHING:
             return
@@ -184,10 +184,10 @@ class Driver:
             )
 
     def _next_owner(self, live: CachedRun) -> NodeId:
-        """Return who gets a run that cannot continue here; `NOBODY` for a member that has not refused it.
+        """Choose the next owner of a run that cannot continue here. `NOBODY` means any member that has not refused.
 
-        Those that refused an earlier step may be able to do this one. A hand-over to this very node
-        makes the group forget them, and the round starts again.
+        Members that refused an earlier step may be able to run this one. A handover to this same node clears the
+        group's list of refusals, so that all members are tried again.
         """
         core = live.core
         is_step = not (core.stuck or core.missing)
@@ -195,7 +195,7 @@ class Driver:
         return core.run.owner if is_step and outdated else NOBODY
 
     def adopt(self, run: Run, me: NodeId) -> None:
-        """Try to get a run that has no owner: something has changed that may let it continue."""
+        """Propose to own an ownerless run, after a change that may allow it to continue."""
 
         def tell(answer: Result | RaftoralError) -> None:
             if isinstance(answer, RaftoralError):
@@ -212,7 +212,7 @@ class Driver:
             limit = self._watchdog.limit_s
             live.core.stuck = f"the handler of an update computes for more than {limit:g} s"
         except BaseException as error:
-            # As in `Executor`: even a KeyboardInterrupt is the workflow's own here.
+            # As in `Executor`: even a KeyboardInterrupt comes from the workflow's code here.
             log.exception("run %s", live.id)
             name, message, _ = failure_of(error)
             live.core.stuck = f"the handler of an update raised {name!s}: {message!s}"
@@ -224,7 +224,7 @@ class Driver:
 
     # -------------------------------------------------------------- activities
     def _enqueue(self, live: CachedRun, wait: ComputeWait, since: Millis) -> None:
-        """Have the next attempt of a step wait for its permit."""
+        """Request a permit for the next attempt of a step."""
         path = wait.path
         place = self._loader.place_of(wait.effect)
         assert place is not None, "a step that is limited has a queue"
@@ -237,9 +237,9 @@ class Driver:
             self._soon(live, path)
 
     def _permitted(self, live: CachedRun, path: str, permit: Permit, held: bool) -> None:
-        """Go on with a step that has its permit, or has lost it."""
+        """Continue a step whose permit was granted or lost."""
         if live.permits.get(path) is not permit:
-            return  # Its call was given up, and has not ended yet.
+            return  # The attempt was abandoned but is still running.
         if not held:
             if path in live.attempts:
                 log.warning(
@@ -253,7 +253,7 @@ class Driver:
         self._attempted([live.id])
 
     def _with_rules(self, live: CachedRun, settle: Settle) -> Settle:
-        """Return a settlement by which a run that continues as new gets the current rules, if all nodes know them."""
+        """Switch a run that continues as new to the current rules, if all nodes support that."""
         replay = live.core.replay
         if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
             return settle
@@ -284,10 +284,10 @@ class Driver:
         )
 
     def _is_aware(self, live: CachedRun, wait: ComputeWait) -> bool:
-        """Return whether this node would know of a takeover that does not count as a lost attempt of a step.
+        """Return whether this node is recent enough to have applied any takeover that counts no lost attempt.
 
-        Hearing the leader is not enough: just after a partition the takeover is not applied here yet. In an idle
-        group an empty entry gives the proof.
+        Contact with the leader is not enough: just after a partition heals, the takeover is not yet applied here.
+        In an idle group, this proposes an empty entry to obtain the proof.
         """
         if wait.not_before is None or runs.clock(self._port.reader) >= wait.not_before - UNAWARE_MS:
             return True
@@ -304,7 +304,7 @@ class Driver:
                 self._alarms.later(run_id, "", Millis(self._port.now() + 1))
 
     def end_what_rests(self, live: CachedRun) -> None:
-        """End the attempts that only wait behind parts which are kept back, since this node leaves or stops."""
+        """End the attempts that are blocked only on parts held back because this node is leaving or stopping."""
         kept_back: dict[str, list[str]] = {}
         for path, part, _ in live.core.kept_back():
             kept_back.setdefault(path, []).append(part)
@@ -314,7 +314,7 @@ class Driver:
                 attempt.end_if_it_rests(parts)
 
     def note_heartbeats(self, live: CachedRun) -> bool:
-        """Propose the new heartbeats of a run's attempts; return whether there were any."""
+        """Queue the new heartbeats of a run's attempts for settlement. Return whether there were any."""
         new = False
         for path, attempt in live.attempts.items():
             told = attempt.context.pulse.told
@@ -327,7 +327,7 @@ class Driver:
         return new
 
     def _parts_done(self, done: Sequence[tuple[Attempt, str, Value]]) -> None:
-        """Settle the results of parts of attempts under way."""
+        """Pass the results of parts to their runs for settlement."""
         for attempt, part, value in done:
             live, path = attempt.token
             try:
@@ -337,7 +337,7 @@ class Driver:
         self._attempted([attempt.token[0].id for attempt, _, _ in done])
 
     def _attempts_ended(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
-        """Take the outcomes of attempts, none of which was given up meanwhile."""
+        """Pass the outcomes of attempts to their runs. Abandoned attempts are never reported here."""
         for attempt, outcome in ended:
             live, path = attempt.token
             assert live.attempts.pop(path) is attempt, "one attempt of a step at a time"
@@ -357,16 +357,16 @@ class Driver:
             live.cut |= attempt.refusal.ran
             live.core.step(attempt.refusal)
         else:
-            # The application cancelled it, as it does when it stops: no failure of the activity.
+            # The application cancelled it, as happens at shutdown. That is not a failure of the activity.
             live.cut = True
             live.core.step(AttemptHeld(path, begun=True))
             self._soon(live, path)
 
     def isolate(self, live: CachedRun, error: Exception) -> None:
-        """Stop one run here for an unexpected error, so that the others of its batch continue.
+        """Stop one run on this node after an unexpected error, so that the rest of its batch can continue.
 
-        It goes to another member, or parks with the error as its reason. A failure of the disk is
-        raised again: it concerns the whole node.
+        The run is handed to another member, or parked with the error as its reason. Storage failures are
+        re-raised, because they affect the whole node.
         """
         if isinstance(error, StorageFailed | CorruptionError):
             raise error
@@ -378,7 +378,7 @@ class Driver:
             self._soon(live, "")
 
     def _checked(self, live: CachedRun, attempt: Attempt, outcome: Outcome) -> AttemptEnded:
-        """Return how an attempt ended, its result as the definition declares it."""
+        """Convert an outcome to `AttemptEnded`, checking the result against the type in the definition."""
         path = attempt.token[1]
         if not outcome.ok:
             return AttemptEnded(path, as_error(outcome.value))
@@ -395,7 +395,7 @@ class Driver:
     def _sealed(
         self, settlement: tuple[CachedRun, Settle, int], sealed: Settle | RaftoralError
     ) -> None:
-        """Propose a settlement together with the others that the codec finishes in this turn of the loop."""
+        """Queue an encrypted settlement, to be proposed with the others that finish in this loop iteration."""
         if isinstance(sealed, RaftoralError):
             self._answered([settlement], sealed)
             return
@@ -404,7 +404,7 @@ class Driver:
         self.settlements.append((settlement, sealed))
 
     def flush(self) -> None:
-        """Propose the settlements of all runs acted for, in as few entries as fit."""
+        """Propose all pending settlements, in as few log entries as possible."""
         if not self.settlements:
             return
         settlements, self.settlements = self.settlements, []
@@ -424,7 +424,7 @@ class Driver:
 
     def _propose(self, batch: list[tuple[CachedRun, Settle, int]], commands: list[bytes]) -> None:
         command = commands[0] if len(commands) == 1 else Many(commands).encode()
-        # No caller on another node waits for the result of an activity, only for what follows from it.
+        # Callers on other nodes never wait for an activity's result, only for the events that follow it.
         quiet = True
         for _, settle, _ in batch:
             for data in settle.events:
@@ -435,7 +435,7 @@ class Driver:
     def _answered(
         self, batch: list[tuple[CachedRun, Settle, int]], answer: Result | RaftoralError
     ) -> None:
-        """Inform the runs whose settlements were not taken; the others see the committed events."""
+        """Notify the runs whose settlements were rejected. The others will see their events committed."""
         if isinstance(answer, RaftoralError):
             log.debug("settlements not taken: %s", answer)
             results = [["refused", answer.code, str(answer)]] * len(batch)
@@ -451,13 +451,13 @@ class Driver:
                 self._soon(live, "")
 
     def _heard(self, live: CachedRun, answer: Result | RaftoralError) -> None:
-        """Have a run looked at again if the group did not take what was said of it."""
+        """Process the run again if its `SetAside` command was not committed."""
         if isinstance(answer, RaftoralError):
             live.core.look_at_all()
             self._soon(live, "")
 
     def _park(self, live: CachedRun, why: str) -> None:
-        """Report to the group what is wrong with the code of a run, or that it goes on again."""
+        """Report a bug in the run's code to the group. An empty reason reports that the run can continue."""
         core = live.core
         if why:
             bugs = [] if core.replay is None else list(core.replay.bugs.values())
@@ -482,7 +482,7 @@ class Driver:
         lacks: bool = False,
         planned: bool = False,
     ) -> None:
-        """Propose that a run has another owner: ``to``, or any member that can go on with it."""
+        """Propose a new owner for a run: ``to``, or any member that can continue it if ``to`` is `NOBODY`."""
         core = live.core
         core.leaving = True
         cut = live.cut or bool(live.attempts)
@@ -500,7 +500,7 @@ class Driver:
         self._port.submit(command.encode(), tell)
 
     def migrate(self, live: CachedRun, definition: Definition, index: Index) -> Future[None]:
-        """Propose that a run goes on with another version; done once it does, or failed."""
+        """Propose to move a run to another version. The future completes when the group has responded."""
         core, done = live.core, Future[None]()
         core.leaving = True
         run = core.run
@@ -524,5 +524,5 @@ class Driver:
 
 
 def _storable(reason: str) -> str:
-    """Return a reason as a record can hold it: cut, and without halves of characters."""
+    """Truncate a reason and replace lone surrogates, so that a record can store it."""
     return reason[:REASON_LENGTH_MAX].encode("utf-8", "replace").decode()

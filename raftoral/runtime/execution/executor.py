@@ -1,10 +1,13 @@
-"""Runs every live run of one execution group on one node.
+"""Runs all live runs of one execution group on one node.
 
-Owns the generators of its group: they are built, fed with committed events, dropped while they wait
-and there are too many of them, and built again by replay. What the owner of a run does is
-`raftoral.runtime.execution.driver`. The rules it keeps: a run resumes from committed bytes only; a
-run is looked at only after all events of the applied state have arrived; no turn of the loop looks
-at runs for much longer than a slice.
+The executor keeps a cache of replays. It feeds them committed events, evicts waiting runs when the cache is full,
+and loads them again from their histories. `raftoral.runtime.execution.driver` performs the owner's actions.
+
+Invariants:
+
+- A run advances only on committed events.
+- A run is processed only after all events of the applied state have been delivered.
+- No loop iteration spends much longer than `SLICE_S` processing runs.
 """
 
 from __future__ import annotations
@@ -73,37 +76,37 @@ log = logging.getLogger("raftoral.executor")
 log.addFilter(escape_record)
 
 SLICE_S: Final = 0.005
-"""How long runs are looked at in one turn of the loop; the one begun last may take longer."""
+"""The time budget for processing runs in one loop iteration. The last run may exceed it."""
 
 YOUNG_S: Final = 5.0
-"""How old a run of another owner is when this node begins to follow it with a generator of its own.
+"""The age at which this node starts replaying a run that another node owns.
 
-Most runs end before, and a younger one has a short history, which a take-over replays at once. Under full load
-runs take longer, and with a second here all nodes did the work of all.
+Most runs finish earlier, and a younger run has a short history that is quick to replay after a takeover. Runs
+take longer under full load, where a value of one second makes every node replay every run.
 """
 
 GENERATORS_MAX: Final = 2_000
-"""How many runs of all groups have a generator on a node; the others are built again when needed."""
+"""The maximum number of cached runs on a node, across all groups. The others are loaded on demand."""
 
 LOOKS_FOR_REST: Final = 64
-"""How many runs are looked at in one turn for whether their generator may be dropped."""
+"""The maximum number of runs that are checked for eviction in one loop iteration."""
 
 SLOW_AGAIN_MS: Final = 10_000
 SLOW_AGAIN_MS_MAX: Final = 600_000
-"""How soon a step that computed too long is tried again: at first, and at the latest."""
+"""The initial and maximum delay before retrying a step that computed for too long."""
 
 HEARTBEATS_EVERY_S: Final = 2.0
-"""How often the group gets the heartbeats of the attempts under way."""
+"""The interval at which the heartbeats of running attempts are proposed to the group."""
 
 LEAVES_PER_TICK: Final = 250
-"""How many runs with a generator a node that is to leave gives away in one tick."""
+"""The number of cached runs that a leaving node hands over per tick."""
 
 ASLEEP_PER_TICK: Final = 1_000
-"""How many of the others."""
+"""The number of evicted runs that a leaving node hands over per tick."""
 
 
 class EvictedRun(NamedTuple):
-    """A live run without a generator here."""
+    """The summary that is kept for a live run that is not in the cache."""
 
     owner: NodeId
     waiting_for: str
@@ -114,7 +117,7 @@ class EvictedRun(NamedTuple):
 def _asleep(
     owner: NodeId, waiting_for: str = "", spots: tuple[PendingStep, ...] = ()
 ) -> EvictedRun:
-    """Return the record of a run that sleeps: one for all that sleep alike."""
+    """Return an `EvictedRun`, shared between all runs with the same summary."""
     return EvictedRun(owner, waiting_for, spots)
 
 
@@ -123,12 +126,12 @@ def _is_way_out(event: bytes) -> bool:
 
 
 def _about(run: Run) -> dict[str, str]:
-    """Return the fields of a log record about a run."""
+    """Return the extra fields for a log record about a run."""
     return {"run": run.id, "workflow": run.name}
 
 
 class Executor:
-    """The runs of one group on one node. All methods belong to the node's loop."""
+    """Executes the runs of one group on one node. All methods must be called on the node's loop."""
 
     def __init__(
         self,
@@ -142,9 +145,9 @@ class Executor:
         generators_max: int = GENERATORS_MAX,
     ) -> None:
         self.live: OrderedDict[RunId, CachedRun] = OrderedDict()
-        """Runs with a generator here, or with the reason why there is none; the latest last."""
+        """The cached runs, least recently used first. Each has a replay, or a reason why it has none."""
         self.asleep: dict[RunId, EvictedRun] = {}
-        """Runs that have no generator here now."""
+        """The live runs that are not in the cache."""
         self._node = node
         self._port = port
         self._loader = loader
@@ -162,26 +165,26 @@ class Executor:
         self._heartbeats_at = 0.0
         self._behind: set[RunId] = set()
         self._cut: dict[RunId, Epoch] = {}
-        """Runs whose attempts ended because they had to be rebuilt, with their epochs then."""
+        """Runs whose attempts were abandoned when they were rebuilt, each with its epoch at that time."""
         self._young: dict[RunId, float] = {}
-        """Runs of others that began just now, and when: most of them end before they are needed here."""
+        """Other nodes' new runs, with their start times. Most finish before this node needs to replay them."""
         self._slow: Counter[RunId] = Counter()
-        """How often a step of each run was stopped because it computed too long."""
+        """How often a step of each run was aborted because it computed for too long."""
         self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
         self._revisions: dict[str, tuple[Definition | None, Index]] = {}
-        """The newest revision for each meaning that runs have."""
+        """The newest revision for each meaning hash in use."""
         self._census: StepCounts | None = None
         self._published = False
         self._is_up = False
-        """Whether the last tick found this node up in the group, and nothing was applied since."""
+        """Whether the last tick found this node up in the group, and nothing has been applied since."""
         self._stops = False
         self._closed = False
 
     # -------------------------------------------------------------- opening and closing
     def load(self) -> None:
-        """Begin again with every live run of the applied state.
+        """Discard the cache and load every live run from the applied state.
 
-        The generators are built in slices, those of runs that this node owns first.
+        Replays are built in time slices, starting with the runs that this node owns.
         """
         self._drop_all()
         self._load()
@@ -199,9 +202,9 @@ class Executor:
         self._work()
 
     def replaced(self, amended: str = "") -> None:
-        """Begin again after a snapshot, or a change of the application.
+        """Reload the runs after a snapshot was installed or the application changed.
 
-        Attempts continue where the epoch of their run is unchanged, except those of the workflow ``amended``.
+        Attempts continue if their run's epoch is unchanged, except those of the workflow ``amended``.
         """
         kept: list[tuple[CachedRun, Run, list[bytes]]] = []
         for live in [*self.live.values()]:
@@ -226,7 +229,7 @@ class Executor:
         self._cut = {run_id: epoch for run_id, epoch in self._cut.items() if self.is_live(run_id)}
 
     def _missed(self, live: CachedRun) -> tuple[Run, list[bytes]] | None:
-        """Return a run as a snapshot has it, and the events that were skipped; None if it has to be rebuilt."""
+        """Return a run's record from a snapshot and the events that it skipped, or None if it must be rebuilt."""
         reader, known = self._port.reader, live.core.run
         run = runs.find(reader, live.id)
         if run is None or not run.live or live.core.replay is None:
@@ -239,7 +242,7 @@ class Executor:
         return run, events if run.beside == known.beside else [*events, *runs.beside(reader, run)]
 
     def close(self) -> None:
-        """Drop every generator and stop what is under way; what is not settled is run again."""
+        """Close all replays and cancel all attempts. Work that was not settled will run again."""
         self._closed = self._driver.closed = True
         self._drop_all()
 
@@ -261,23 +264,23 @@ class Executor:
         return run_id in self.live or run_id in self.asleep
 
     def count(self) -> int:
-        """Return how many runs are live."""
+        """Return the number of live runs."""
         return len(self.live) + len(self.asleep)
 
     def owners(self) -> Counter[NodeId]:
-        """Return how many live runs each node owns."""
+        """Return the number of live runs that each node owns."""
         found = Counter(map(attrgetter("owner"), self.asleep.values()))
         return found + Counter(each.core.run.owner for each in self.live.values())
 
     def census(self) -> StepCounts:
-        """Return the count of this node's runs by step; the caller counts those that are stale."""
+        """Return the counts of this node's runs by step. The caller must recount the stale runs."""
         if self._census is None:
             self._census = StepCounts()
             self._census.stale.update(self.live, self.asleep)
         return self._census
 
     def spots(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
-        """Return where a run stands, if that is known here; ``wake`` replays it for that, unless it is young."""
+        """Return a run's pending steps, if known here. ``wake`` loads the run first, unless it is young."""
         if wake and run_id not in self._young:
             self.attempted(run_id)
         if (live := self.live.get(run_id)) is not None:
@@ -286,14 +289,14 @@ class Executor:
         return () if asleep is None else asleep.spots
 
     def _owner_of(self, run_id: RunId) -> NodeId:
-        """Return the owner of a run; `NOBODY` if the run is not live."""
+        """Return the owner of a run, or `NOBODY` if the run is not live."""
         if (live := self.live.get(run_id)) is not None:
             return live.core.run.owner
         asleep = self.asleep.get(run_id)
         return NOBODY if asleep is None else asleep.owner
 
     def waiting_for(self, run_id: RunId) -> str:
-        """Return what a run waits for, for people; empty if nothing, or not known here."""
+        """Describe what a run is waiting for. Return an empty string if it is not waiting or that is unknown."""
         if (live := self.live.get(run_id)) is not None:
             return live.core.waiting_for()
         asleep = self.asleep.get(run_id)
@@ -303,14 +306,14 @@ class Executor:
         """Return the steps of a run that are being attempted; see `RunOwner.attempted`."""
         asleep = self.asleep.get(run_id)
         if asleep is not None and not asleep.waiting_for:
-            self._awaken(run_id)  # It did not rest when it was last seen here, if ever.
+            self._awaken(run_id)  # It was not waiting when it was evicted, or it was never loaded.
             if len(self.live) > self.generators_max:
                 self._work_soon()
         live = self.live.get(run_id)
         return [] if live is None else live.core.attempted()
 
     async def decrypted(self, run_id: RunId) -> None:
-        """Wait until an encrypted run is replayed here, so that it can be shown; a fifth of a second at most."""
+        """Wait up to 0.2 s for an encrypted run to be replayed on this node, so that it can be shown."""
         self.attempted(run_id)
         for _ in range(40):
             live = self.live.get(run_id)
@@ -321,7 +324,7 @@ class Executor:
             await asyncio.sleep(0.005)
 
     def queue_of(self, wait: ComputeWait) -> str:
-        """Return the queue in which a step waits that has never begun; empty if it waits in none."""
+        """Return the queue of a step that has never started, or an empty string if it is not queued."""
         place = self._loader.place_of(wait.effect)
         return "" if place is None or wait.begun is not None else place.queue
 
@@ -330,15 +333,15 @@ class Executor:
         return self._port.now()
 
     def problem(self, run_id: RunId) -> str:
-        """Return why this node cannot follow a run; empty if it can."""
+        """Return why this node cannot replay a run, or an empty string if it can."""
         live = self.live.get(run_id)
         if live is not None and live.vault is not None:
             return live.vault.problem or live.core.stuck or live.core.bug()
         return "" if live is None else live.core.stuck
 
-    # -------------------------------------------------------------- generators
+    # -------------------------------------------------------------- the cache
     def _awaken(self, run_id: RunId) -> CachedRun:
-        """Build the generator of a run that is asleep, from its stored history."""
+        """Load an evicted run into the cache by replaying its stored history."""
         run = runs.find(self._port.reader, run_id)
         assert run is not None, "an index names a run that is not there"
         del self.asleep[run_id]
@@ -367,12 +370,14 @@ class Executor:
         self._work_soon()
 
     def _is_open(self, live: CachedRun, vault: Vault) -> bool:
-        """Feed an encrypted run what is open; return whether that is all that its owner may read."""
+        """Feed an encrypted run its decrypted events. Return whether all that its owner may read is decrypted."""
         core, reader = live.core, self._port.reader
         if core.replay is None and not (core.stuck or core.slow) and vault.has(()):
             self._build(live)
         if core.replay is None and live.definition is not None:
-            vault.has(runs.live_history(reader, live.id))  # Other code may be compared with it.
+            vault.has(
+                runs.live_history(reader, live.id)
+            )  # Needed to check other versions against it.
         if vault.backlog and not self._feed_backlog(live, vault):
             return False
         sealed = []
@@ -385,7 +390,7 @@ class Executor:
         return vault.has(sealed)
 
     def _feed_backlog(self, live: CachedRun, vault: Vault) -> bool:
-        """Give an encrypted run what has happened to it; False if not all of that is open yet."""
+        """Feed an encrypted run its backlog. Return False if the backlog is not fully decrypted yet."""
         core = live.core
         if not vault.has(
             data for each in vault.backlog if isinstance(each, Committed) for data in each.events
@@ -404,7 +409,7 @@ class Executor:
         return True
 
     def _history(self, live: CachedRun) -> list[bytes]:
-        """Return the plain events of a run; `Unavailable` until those of an encrypted one are open."""
+        """Return a run's plaintext events. Raises `Unavailable` while they are still being decrypted."""
         reader, run, vault = self._port.reader, live.core.run, live.vault
         events = runs.live_history(reader, live.id)
         if not run.encrypted:
@@ -437,7 +442,7 @@ class Executor:
         self._follow(live, lambda: core.begin(replay, events))
 
     def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
-        """Return the definition of a run, what this node misses for it, and how its code begins."""
+        """Return a run's definition, the code that this node lacks for it, and its entry point."""
         key = (run.name, run.version, run.meaning_hash)
         found = self._definitions.get(key)
         if found is None:
@@ -450,7 +455,7 @@ class Executor:
         return found
 
     def _follow(self, live: CachedRun, replay: Callable[[], None]) -> None:
-        """Have the code of a run go on; if it cannot follow, the run is stuck here."""
+        """Call ``replay`` under the watchdog. If it fails, mark the run as stuck or slow and close it."""
         core = live.core
         try:
             with self._watchdog:
@@ -467,14 +472,14 @@ class Executor:
         except RaftoralError as error:
             core.stuck = str(error)
         except BaseException as error:
-            # One run must not stop the others: even a KeyboardInterrupt here is the workflow's own.
+            # One run must not stop the others. Even a KeyboardInterrupt comes from the workflow's code here.
             core.stuck = replay_errors.raised(live.id, error)
         if core.stuck:
             log.error("run %s stops on this node: %s", live.id, core.stuck, extra=_about(core.run))
             self._drop(live)
 
     def _try_later(self, live: CachedRun) -> None:
-        """Have a step that was stopped tried again: the node may only have been busy."""
+        """Schedule a retry of an aborted step, with backoff. The node may only have been busy."""
         self._slow[live.id] += 1
         pause = min(SLOW_AGAIN_MS * 2 ** (self._slow[live.id] - 1), SLOW_AGAIN_MS_MAX)
         self._alarms.later(live.id, "", Millis(self._port.now() + pause))
@@ -489,7 +494,7 @@ class Executor:
         return replay_errors.departure(error, found[2], events, self._watchdog)
 
     def _drop(self, live: CachedRun) -> None:
-        """Close a run's generator; its `finally` blocks are code of the workflow too."""
+        """Close a run's replay under the watchdog, since its `finally` blocks are workflow code too."""
         try:
             with self._watchdog:
                 live.close()
@@ -500,7 +505,7 @@ class Executor:
             log.exception("run %s: a `finally` block failed", live.id)
 
     def _put_to_sleep(self) -> None:
-        """Drop the generators of runs that wait, those of least recent use, if there are too many."""
+        """Evict waiting runs, least recently used first, while the cache is over its limit."""
         surplus = len(self.live) - self.generators_max
         for _ in range(min(2 * surplus, LOOKS_FOR_REST)):
             run_id, live = next(iter(self.live.items()))
@@ -517,7 +522,7 @@ class Executor:
 
     # -------------------------------------------------------------- committed events
     def applied(self, events: Sequence[execution.Event]) -> None:
-        """Take the events that the group's machine has just applied, in order and without a gap."""
+        """Process the events that the group's state machine has just applied, in order and without gaps."""
         self._is_up = False
         for event in events:
             match event:
@@ -544,20 +549,20 @@ class Executor:
                 case execution.Regenerated(run):
                     self._regenerated(run)
                     if not run.owner:
-                        self._driver.adopt(run, self._node)  # It has other code now.
+                        self._driver.adopt(run, self._node)  # Its code has changed.
                 case execution.Warned(run_id, text):
                     if self._owner_of(run_id) == self._node:
                         log.warning("run %s: %s", run_id, text, extra={"run": run_id})
                 case execution.Forgotten() | execution.Answered():
-                    pass  # The subscriptions wake those that wait for it.
+                    pass  # The subscriptions wake the callers that wait for these.
                 case execution.OutboxGrew() | execution.ScheduleChanged():
-                    pass  # The leader's business.
+                    pass  # Handled by the leader.
                 case execution.Permitted() | execution.QueuesUsed():
-                    pass  # The permits of the node take them; what they are for may be elsewhere.
+                    pass  # Handled by the node's permits: the call may belong to another group.
                 case execution.Rewritten():
                     pass  # The engine calls `replaced` instead.
                 case execution.Unreadable():
-                    pass  # Its group has stopped the node before this.
+                    pass  # The group has already stopped the node.
                 case _:
                     assert_never(event)
         if not self._published:
@@ -566,10 +571,10 @@ class Executor:
             self._together.do(self._work)
 
     def _check_published(self) -> None:
-        """Let all runs go on once the group knows of this start of the node.
+        """Start acting on runs once the group has applied this node's current start.
 
-        Its log holds every earlier take-over before that, so by then the node knows which runs are
-        still its own. What it stored before its stop does not say so.
+        All earlier takeovers precede that entry in the log, so only then is it certain which runs the node still
+        owns. The state that it stored before stopping may be outdated.
         """
         if not self._published and self._port.published():
             self._published = True
@@ -594,7 +599,9 @@ class Executor:
             if not is_live:
                 self._tally.ended[run.name, run.status] += 1
         elif is_live and not run.owner and any(map(_is_way_out, events)):
-            self._driver.adopt(run, self._node)  # It may not need the step that it is parked for.
+            self._driver.adopt(
+                run, self._node
+            )  # It may no longer need the step that it is parked on.
         live = self.live.get(run.id)
         if not is_live:
             self._driver.passed_on.discard(run.id)
@@ -613,7 +620,7 @@ class Executor:
         if live is not None:
             self._feed(live, Committed(run, base, events))
         elif run.id in self.asleep:
-            self.asleep[run.id] = _asleep(run.owner)  # It waits for something else now.
+            self.asleep[run.id] = _asleep(run.owner)  # Its summary is outdated.
 
     def _feed(self, live: CachedRun, committed: Committed) -> None:
         vault = live.vault
@@ -625,7 +632,7 @@ class Executor:
         self._follow(live, partial(live.core.step, committed))
 
     def _regenerated(self, run: Run) -> None:
-        """Replay a run again: what this node knows of it belongs to another history."""
+        """Evict a run and schedule it for loading, because its cached state belongs to another history."""
         old = self.live.pop(run.id, None)
         if old is not None:
             self._drop(old)
@@ -650,16 +657,16 @@ class Executor:
             return
         lags = live.vault is not None and live.vault.backlog
         if lags or live.core.slow or (lost == self._node and live.core.replay is not None):
-            # Another node owns the run now: start over from what is settled, once all
-            # events of this batch were seen.
+            # Another node owns the run now. Rebuild it from the committed history after all events of this batch
+            # have been processed.
             self._regenerated(run)
             return
         live.give_up_attempts()
-        live.cut = False  # The group has counted that.
+        live.cut = False  # The group has counted the lost attempt.
         live.core.step(OwnerChanged(run))
 
     def _parked(self, run: Run) -> None:
-        """The group knows that a run cannot go on with its code, or that it is to be tried again."""
+        """Handle a run that the group has parked for a bug in its code, or has released for another try."""
         self._agenda.add(run.id)
         live = self.live.get(run.id)
         if live is None:
@@ -678,7 +685,7 @@ class Executor:
             live.core.step(MailArrived(name))
 
     def _write_log(self, run: Run, data: bytes) -> None:
-        """Log a line of a run as its code's own: with the file and line of the `Log`."""
+        """Write a run's `Log` event to the node's log, with the file and line that yielded it."""
         line, live = decode(data), self.live.get(run.id)
         assert isinstance(line, Logged)
         replay = None if live is None else live.core.replay
@@ -692,9 +699,9 @@ class Executor:
             )
             log.handle(record)
 
-    # -------------------------------------------------------------- looking at runs
+    # -------------------------------------------------------------- processing runs
     def _work(self) -> None:
-        """Look at the runs that something happened to, for a slice; then settle for all of them."""
+        """Process runs from the agenda for one time slice, then propose their settlements together."""
         if self._closed:
             return
         clock, agenda = self._loop.time, self._agenda
@@ -739,7 +746,7 @@ class Executor:
         if live.vault is not None and not self._is_open(live, live.vault):
             return
         if self._cut.get(run_id) == live.core.run.epoch:
-            # Only a new epoch gives the next attempt a number of its own.
+            # Only a new epoch gives the next attempt a new number.
             live.cut = True
             if not live.core.leaving:
                 self._driver.hand_over(live, self._node, "it had to be rebuilt", planned=True)
@@ -749,7 +756,7 @@ class Executor:
             self._driver.act(live)
 
     def _chooses_version(self, live: CachedRun) -> bool:
-        """Let a run that asked for it begin anew with the version that new runs take, if that fits it."""
+        """Move a run that continued with ``on_newest`` to the version that new runs use, if it is compatible."""
         run = live.core.run
         if not run.newest or run.owner != self._node or live.definition is None:
             return False
@@ -761,18 +768,18 @@ class Executor:
                 or (newest != live.definition and self._unfit(live, newest, other_undo=True))
             ):
                 newest = live.definition
-            # What does not come through is tried again, at the latest by the next owner.
+            # A failed proposal is retried, by the next owner at the latest.
             self._driver.migrate(live, newest, index).add_done_callback(lambda f: f.exception())
         return True
 
     def amended(self) -> None:
-        """Compare the runs of this node with the corrected code of their versions."""
+        """Check this node's runs against the amended code of their versions."""
         self._revisions.clear()
         self._look_at_own()
         self._work_soon()
 
     def _takes_correction(self, live: CachedRun) -> bool:
-        """Move a run to the newest revision of its version, as soon as it is idle and if it fits."""
+        """Move an idle run to the newest revision of its version, if it is compatible."""
         run, own = live.core.run, live.definition
         if run.owner != self._node or own is None:
             return False
@@ -799,12 +806,12 @@ class Executor:
         return True
 
     def _attempted(self, run_ids: list[RunId]) -> None:
-        """Go on with runs after attempts of them have ended."""
+        """Schedule runs whose attempts have made progress or ended."""
         for run_id in run_ids:
             self._agenda.add(run_id)
         self._together.do(self._work)
 
-    # -------------------------------------------------------------- time
+    # -------------------------------------------------------------- timers and ticks
     def _ring(self) -> None:
         for run_id, path in self._alarms.due():
             self._agenda.add(run_id)
@@ -817,7 +824,7 @@ class Executor:
         self._work()
 
     def tick(self, *, leaves_cluster: bool = False) -> None:
-        """Do what waits for no event: timers, runs whose definition was missing, young runs."""
+        """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
         self._driver.has_deadline = self._stops or leaves_cluster
         if self._is_up and not (self.live or self.asleep or self._stops):
             return
@@ -836,7 +843,7 @@ class Executor:
                 self._driver.end_what_rests(live)
 
     def _grow_up(self) -> None:
-        """Follow the runs of others that have gone on for a while, so that a take-over finds them ready."""
+        """Load other nodes' runs that are older than `YOUNG_S`, so that they are ready for a takeover."""
         before = self._loop.time() - YOUNG_S
         while self._young and next(iter(self._young.values())) <= before:
             run_id = next(iter(self._young))
@@ -844,7 +851,7 @@ class Executor:
             self._agenda.add_backlog((run_id,))
 
     def _note_heartbeats(self) -> None:
-        """Have the group know how far attempts are, so that the next owner does not begin again."""
+        """Propose the progress of running attempts, so that the next owner does not have to start over."""
         if self._loop.time() < self._heartbeats_at:
             return
         self._heartbeats_at = self._loop.time() + HEARTBEATS_EVERY_S
@@ -853,7 +860,7 @@ class Executor:
                 self._agenda.add(run_id)
 
     def catalog_changed(self) -> None:
-        """Look again for the definitions that were missing."""
+        """Retry the runs whose definitions were missing."""
         for run_id in list(self._behind):
             self._behind.discard(run_id)
             live = self.live.get(run_id)
@@ -866,11 +873,11 @@ class Executor:
     def migrate(
         self, run_id: RunId, definition: Definition, index: Index, *, other_undo: bool
     ) -> Future[None]:
-        """Let a run that this node owns, or none does, go on with another version that repeats its history.
+        """Move a run to another version that can replay its history. This node must own it, unless none does.
 
-        ``index`` is the one of group 0 that knew the definition, and ``other_undo`` accepts that completed
-        steps would be undone in another way. Raises `RunConflict` if the code does not
-        fit, and `Unavailable` while something of the run is under way.
+        ``index`` is the index of group 0 at which the definition was found. ``other_undo`` allows the
+        compensations of completed steps to differ. Raises `RunConflict` if the code is incompatible, and
+        `Unavailable` while the run has work in flight.
         """
         if not self.is_live(run_id):
             raise Unavailable(f"run {run_id} has just ended, or has not begun here; try again")
@@ -892,7 +899,7 @@ class Executor:
         return self._driver.migrate(live, definition, index)
 
     def _unfit(self, live: CachedRun, definition: Definition, *, other_undo: bool) -> str:
-        """Return why a run cannot go on with a definition; empty if it can."""
+        """Return why a run cannot continue on ``definition``, or an empty string if it can."""
         events, begin = self._history(live), self._loader.start(definition)
         replay = Replay(live.id, begin, known=events)
         try:
@@ -915,18 +922,18 @@ class Executor:
         return ""
 
     def stop(self) -> None:
-        """Begin no attempts from now on; what this node owns goes to others once it is marked as down."""
+        """Stop starting attempts. This node's runs are handed over once the group marks it as down."""
         self._stops = self._driver.leaves = self._driver.has_deadline = True
 
     def under_way(self) -> list[Attempt]:
-        """Return the attempts that this node makes now."""
+        """Return the attempts that are running on this node."""
         return [attempt for live in self.live.values() for attempt in live.attempts.values()]
 
     def is_free(self) -> bool:
-        """Return whether this node can stop: nothing of the group is under way here, or is left to give away.
+        """Return whether this node can stop: it has no work in flight and no runs to hand over in this group.
 
-        Without a leader nothing can be given away or settled; without another member that is up the runs
-        wait here for the next start.
+        Without a leader, nothing can be handed over or settled. If no other member is up, the runs stay with this
+        node until it restarts.
         """
         if self.under_way():
             return False
@@ -939,16 +946,16 @@ class Executor:
         return all(live.core.idle() for live in own)
 
     def _send_away_if_it_leaves(self, up: list[NodeId]) -> None:
-        """Give away all that this node owns, if it is to leave."""
+        """Hand over this node's runs if the group has marked it as down."""
         left, self._driver.leaves = self._driver.leaves, self._stops or self._node not in up
         if self._node not in up:
             self._send_away(up)
         elif left and not self._stops:
-            self._look_at_own()  # It was down for a moment only, and has begun nothing meanwhile.
+            self._look_at_own()  # It was marked down only briefly, and started nothing in that time.
             self._work()
 
     def _send_away(self, up: list[NodeId]) -> None:
-        """Give away what is idle; what is under way may end first."""
+        """Hand over the idle runs. Runs with work in flight may finish it first."""
         if not up:
             return
         own = [live for live in self.live.values() if live.core.run.owner == self._node]
@@ -964,7 +971,7 @@ class Executor:
 
 
 class _Around:
-    """`raftoral.owner.core.OwnerEnvironment` on a node."""
+    """Implements `raftoral.owner.core.OwnerEnvironment` on a node."""
 
     __slots__ = ("_loader", "_port", "_watchdog", "chance")
 
@@ -990,7 +997,7 @@ class _Around:
         return self._loader.place_of(wait.effect) is not None
 
     def paced(self, events: Sequence[bytes]) -> Iterable[bytes]:
-        """Have the watchdog limit each step, not all of them together."""
+        """Apply the watchdog's time limit to each event, instead of to all of them together."""
         return events if len(events) == 1 else self._watchdog.each(events)
 
     def guarded(self) -> Watchdog:

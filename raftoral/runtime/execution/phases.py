@@ -1,7 +1,7 @@
-"""Does each phase of a round for all groups before the next phase.
+"""Batches work by phase: each phase runs for all groups before the next phase starts.
 
-With many groups an entry holds few steps. Taking each group through all phases in turn runs the same code as this,
-but the processor's caches are cold for each step.
+With many groups, each entry holds few steps. Taking one group at a time through all phases would run the same
+code, but with cold CPU caches for every step.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 
 class PhaseBatch:
-    """Inside ``with together:`` the work given to `do` waits until the end, and is then done in order, once each."""
+    """A context manager that defers the work passed to `do` until it exits, then runs it in order, deduplicated."""
 
     def __init__(self) -> None:
         self._depth = 0
         self._due: dict[Callable[[], None], None] = {}
 
     def do(self, work: Callable[[], None]) -> None:
-        """Call ``work`` now, or at the end of the block that is open."""
+        """Call ``work`` now, or when the outermost open block exits."""
         if self._depth:
             self._due[work] = None
         else:
@@ -31,7 +31,7 @@ class PhaseBatch:
 
     def __exit__(self, kind: object, *_: object) -> None:
         try:
-            # What this work adds is the next phase. After an error it waits for the next block.
+            # Work that is added here forms the next phase. After an error, it waits for the next block.
             while self._depth == 1 and self._due and kind is None:
                 phase, self._due = self._due, {}
                 for work in phase:

@@ -1,4 +1,4 @@
-"""What the executor needs of the group whose runs it runs."""
+"""The interface between an executor and its group."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 class Port(Protocol):
-    """One execution group, seen by the executor of one node.
+    """One execution group, as seen by the executor of one node.
 
-    The caller gives the executor every event of the state that `reader` holds by then, in order.
+    The caller must deliver to the executor, in order, every event that led to the state in `reader`.
     """
 
     @property
@@ -32,23 +32,23 @@ class Port(Protocol):
     def submit(
         self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
     ) -> None:
-        """Put a command on its way into the group's log, once.
+        """Propose a command to the group's log, without retries.
 
-        ``tell`` gets the machine's answer, or the error that says why there is none. If it is ``quiet``,
-        other members may apply it up to a heartbeat later.
+        ``tell`` is called with the state machine's result, or with the error that prevented one. If ``quiet`` is
+        set, other members may apply the command up to one heartbeat later.
         """
         ...
 
     def now(self) -> Millis:
-        """Return the group's clock, as well as this node knows it."""
+        """Return this node's estimate of the group's clock."""
         ...
 
     def connected(self) -> bool:
-        """Return whether this node has heard from the group's leader within an election timeout."""
+        """Return whether this node has had contact with the group's leader within an election timeout."""
         ...
 
     def published(self) -> bool:
-        """Return whether the group has applied that this node is up since its last start."""
+        """Return whether the group has applied the entry that marks this node as up since its last start."""
         ...
 
     def supports(self, feature: str) -> bool:
@@ -56,26 +56,26 @@ class Port(Protocol):
         ...
 
     def sealer(self) -> Sealer:
-        """Return the codec of the cluster; `CodecFailed` if this node does not have it."""
+        """Return the cluster's codec. Raises `CodecFailed` if this node does not have it."""
         ...
 
     def ask_permit(
         self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Have a call wait in a queue; see `raftoral.runtime.queues.permits.Permits.ask`."""
+        """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.ask`."""
         ...
 
     def definition(self, run: Run) -> Definition | None:
-        """Return the definition a run is pinned to; None while this node's registry is behind.
+        """Return the definition that a run is pinned to, or None while this node's registry lags.
 
         Raises `UnknownDefinition` if it is not deployed.
         """
         ...
 
     def newest(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return what a new run would take, None for nothing, and the index of group 0 that knew it."""
+        """Return the definition that a new run would use, or None, and the index of group 0 that it was read at."""
         ...
 
     def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return the newest code of the run's own version, like `newest`."""
+        """Return the newest revision of the run's own version, in the same form as `newest`."""
         ...

@@ -1,4 +1,4 @@
-"""Why a node cannot follow a run, in words that say what to do."""
+"""Formats the reasons why a node cannot replay a run."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.executor")
 
 EXPLAINED_EVENTS_MAX: Final = 2_000
-"""A longer history is not replayed again in the node's loop; the command does it elsewhere."""
+"""Longer histories are not replayed a second time on the node's loop. Use `raftoral replay` for them."""
 
 
 def departure(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> str:
-    """Return why the code of this node leaves a history, and the commands that show it.
+    """Describe how this node's code diverges from a history, with the commands to investigate it.
 
-    What was inserted, removed, moved, renamed or changed is found by replaying ``history`` again.
-    The code may do something else each time, so that only ``error`` is left to report.
+    Replays ``history`` again to find the steps that were inserted, removed, moved, renamed or changed. If the
+    code behaves differently on each replay, only ``error`` is reported.
     """
     run_id, lines = error.run_id, [str(error)]
     if found := _explained(error, begin, history, watchdog):
@@ -45,7 +45,7 @@ def departure(
 def in_short(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> str:
-    """Return in a line why other code leaves the history of a run."""
+    """Describe in one line how other code diverges from a run's history."""
     found = _explained(error, begin, history, watchdog)
     return str(error) if found is None else found.words
 
@@ -58,19 +58,21 @@ def _explained(
     try:
         with watchdog:
             return explain(error.run_id, begin, history)
-    except BaseException as problem:  # Even a KeyboardInterrupt is the workflow's own here.
+    except (
+        BaseException
+    ) as problem:  # Even a KeyboardInterrupt comes from the workflow's code here.
         log.debug("run %s: no words for its divergence", error.run_id, exc_info=problem)
         return None
 
 
 def raised(run_id: RunId, error: BaseException) -> str:
-    """Log what was raised by a run's code, or on the way to it, and return why it is stuck."""
+    """Log an exception from a run's code or from loading that code, and return it as the reason for being stuck."""
     log.error("run %s", run_id, exc_info=error)
     name, message, _ = failure_of(error)
     return f"the replay failed: {name!s}: {message!s}"
 
 
 def last_line(error: BaseException) -> str:
-    """Return ``file:line`` of the innermost frame that an exception came through."""
+    """Return ``file:line`` of the innermost frame in an exception's traceback."""
     frames = extract_tb(error.__traceback__)
     return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "an unknown line"

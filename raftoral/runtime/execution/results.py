@@ -1,4 +1,4 @@
-"""`ResultAccess` on a node and in a worker process: for activities that store their result themselves."""
+"""Implementations of `ResultAccess`, for activities that store their own results."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def resolved(data: bytes) -> Future[bytes]:
 
 
 class PlainResults:
-    """For a run that is not encrypted."""
+    """`ResultAccess` for a run that is not encrypted."""
 
     __slots__ = ("__weakref__", "incarnation")
 
@@ -55,7 +55,7 @@ class PlainResults:
 
 
 class NodeResults(PlainResults):
-    """For an attempt on the node that owns the run; made in the node's loop, used from any thread."""
+    """`ResultAccess` on the node that owns the run. Created on the node's loop, and usable from any thread."""
 
     __slots__ = ("_attempts", "_live", "_loader", "_loop", "_vault", "_wait")
 
@@ -100,7 +100,7 @@ class NodeResults(PlainResults):
 
 
 class RemoteResults:
-    """For an attempt in a worker process: its node does the work, see `respond`. One request at a time."""
+    """`ResultAccess` in a worker process. Forwards one request at a time to the node; see `respond`."""
 
     def __init__(self, incarnation: str, send: Callable[..., None]) -> None:
         self.incarnation = incarnation
@@ -108,7 +108,7 @@ class RemoteResults:
         self._response: Future[bytes] = Future()
 
     def is_awaited(self) -> bool:
-        """A process whose attempt is cancelled is about to be killed."""
+        """Return False: a process whose attempt is cancelled is about to be killed."""
         return False
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
@@ -125,7 +125,7 @@ class RemoteResults:
         return response
 
     def receive(self, ok: bool, data: bytes) -> None:
-        """Take the node's response."""
+        """Complete the pending request with the node's response."""
         if ok:
             self._response.set_result(data)
         else:
@@ -133,7 +133,7 @@ class RemoteResults:
 
 
 async def respond(results: ResultAccess, data: bytes, function: str | None) -> tuple[bool, bytes]:
-    """On the node: return the response to a request of `RemoteResults`."""
+    """Handle a request from `RemoteResults` on the node."""
     try:
         future = results.open(data) if function is None else results.seal(data, function)
         return True, await asyncio.wrap_future(future)

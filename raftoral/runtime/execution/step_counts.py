@@ -1,6 +1,6 @@
-"""Where runs stand, and how many of a node's own runs stand at each step.
+"""Finds the pending steps of runs, and counts a node's own runs by step.
 
-The count begins when it is first asked for. From then on only runs that something has happened to are looked at again.
+Counting starts on the first request. After that, only runs that have changed are recounted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ SPOTS_MAX: Final = 20
 
 
 class PendingStep(NamedTuple):
-    """A step that a run waits for since the event at ``position``. It has no time, so runs that sleep can share it."""
+    """A step that a run has awaited since the event at ``position``.
+
+    It has no timestamp, so that evicted runs can share one instance.
+    """
 
     path: str
     kind: str
@@ -30,7 +33,7 @@ class PendingStep(NamedTuple):
 
 
 def spots_of(replay: Replay | None) -> tuple[PendingStep, ...]:
-    """Return the first steps that a replay waits for, the oldest first; updates come last, since they are always open."""
+    """Return a replay's first pending steps, oldest first. Updates come last, since they are always pending."""
     if replay is None:
         return ()
     found = [
@@ -41,7 +44,7 @@ def spots_of(replay: Replay | None) -> tuple[PendingStep, ...]:
 
 
 def kind_of(wait: w.Wait) -> tuple[str, str]:
-    """Return what kind of step a wait is, and the name of its activity, signal, update or workflow; else its key."""
+    """Return the kind of a wait, and the name of its activity, signal, update or workflow, or else its key."""
     match wait:
         case w.ComputeWait():
             return "compute", wait.effect.call.activity
@@ -60,7 +63,10 @@ def kind_of(wait: w.Wait) -> tuple[str, str]:
 
 
 class StepCountKey(NamedTuple):
-    """What runs are counted by. ``need`` is ``waits`` or ``failing`` if a person may have to look at the step ``name``."""
+    """The key by which runs are counted.
+
+    ``need`` is ``waits`` or ``failing`` if the step ``name`` may need an operator's attention.
+    """
 
     workflow: str
     version: int
@@ -72,25 +78,25 @@ class StepCountKey(NamedTuple):
 
 
 class StepCounts:
-    """The runs of one group that this node owns, by where they stand."""
+    """The runs that this node owns in one group, grouped by their current step."""
 
     def __init__(self) -> None:
         self.stale: set[RunId] = set()
-        """Runs that may stand elsewhere now."""
+        """Runs whose step may have changed."""
         self.stands: dict[StepCountKey, dict[RunId, int]] = {}
-        """Since when each run stands there."""
+        """For each step, its runs and the time at which each reached it."""
         self._unsorted: set[StepCountKey] = set()
         self._among: dict[RunId, dict[RunId, int]] = {}
 
     def put(self, run_id: RunId, stand: StepCountKey, since: int) -> None:
-        """Count a run that is not counted."""
+        """Add a run that is not currently counted."""
         self._among[run_id] = among = self.stands.setdefault(stand, {})
         if among and since < next(iter(among.values())):
             self._unsorted.add(stand)
         among[run_id] = since
 
     def sort(self) -> None:
-        """Have the oldest runs of each step first. New ones come last anyway; those of a lost owner do not."""
+        """Sort the runs of each step, oldest first. Needed for runs taken over from a lost owner."""
         while self._unsorted:
             among = self.stands[self._unsorted.pop()]
             ordered = sorted(among.items(), key=itemgetter(1))
@@ -98,7 +104,7 @@ class StepCounts:
             among.update(ordered)
 
     def drop(self, run_id: RunId) -> None:
-        """Count a run no longer, if it is counted."""
+        """Remove a run from the counts, if it is present."""
         self.stale.discard(run_id)
         if (among := self._among.pop(run_id, None)) is not None:
             del among[run_id]

@@ -1,7 +1,7 @@
-"""The way between the node's loop and other threads.
+"""Passes work between the node's event loop and other threads.
 
-Waking a loop takes system calls, and each of them hands the GIL to the other thread. That costs more than all
-the rest of a short step, so what goes one way at about the same time shares a wake-up.
+Waking a loop takes system calls, each of which yields the GIL to the other thread. That costs more than the rest
+of a short step, so items that are sent at about the same time share one wake-up.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class LoopQueue:
-    """Hands things from any thread to one loop, in order, and all that have gathered together."""
+    """Delivers items from any thread to one event loop, in order and in batches."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, receive: Callable[[Sequence[Any]], None]
@@ -32,18 +32,18 @@ class LoopQueue:
         self._woken = False
         self._will_wake = False
         self._context = Context()
-        """Not that of the sender: the node and the next attempt must not inherit the run or the span of an attempt."""
+        """Not the sender's context: the node and later attempts must not inherit an attempt's run or span."""
         self._flushing = Context()
 
     def send(self, thing: Any) -> bool:
-        """Hand ``thing`` over; False if the loop is closed."""
+        """Queue an item and wake the loop. Return False if the loop is closed."""
         self._things.append(thing)
         if not self._woken:
             self._wake()
         return not self.loop.is_closed()
 
     def send_after_turn(self, thing: Any, sender: asyncio.AbstractEventLoop) -> bool:
-        """Like `send`, always from the one loop ``sender``: the receiver is woken after that loop's turn."""
+        """Like `send`, but defer the wake-up to the next iteration of ``sender``, always the same loop."""
         self._things.append(thing)
         if not self._will_wake:
             self._will_wake = True
@@ -51,7 +51,7 @@ class LoopQueue:
         return not self.loop.is_closed()
 
     def flush(self) -> None:
-        """Wake the receiver for what `send_after_turn` has left."""
+        """Wake the receiver for the items that `send_after_turn` has queued."""
         self._will_wake = False
         if self._things and not self._woken:
             self._wake()
@@ -62,7 +62,7 @@ class LoopQueue:
             self.loop.call_soon_threadsafe(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        # In this order: what comes after the count wakes the loop again.
+        # Clear the flag before counting, so that an item that arrives after the count wakes the loop again.
         self._woken = False
         take = self._things.popleft
         if things := [take() for _ in range(len(self._things))]:
@@ -75,10 +75,10 @@ class Bridge:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._ways: dict[asyncio.AbstractEventLoop, tuple[LoopQueue, LoopQueue]] = {}
-        """For each loop that has called, the way to the node and back."""
+        """For each calling loop, the queues to the node and back."""
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the result of ``work``; cancelling this cancels it."""
+        """Run ``work`` on the node's loop and return its result. Cancelling this call cancels ``work``."""
         caller = asyncio.get_running_loop()
         there, back = self._ways.get(caller) or self._open(caller)
         call = _Call(work, caller.create_future(), back)
@@ -91,10 +91,10 @@ class Bridge:
             there.send(call)
             raise
         finally:
-            del call  # The traceback of its error holds this frame.
+            del call  # Break a cycle: the error's traceback references this frame.
 
     def flush(self) -> None:
-        """Deliver the responses of the last turn, once the node's loop has stopped."""
+        """Deliver the responses of the last iteration, after the node's loop has stopped."""
         for _, back in [*self._ways.values()]:
             back.flush()
 
@@ -106,13 +106,13 @@ class Bridge:
         return ways
 
     def _start(self, calls: Sequence[_Call]) -> None:
-        """Start each call; one that comes a second time is cancelled."""
+        """Start each call, or cancel it if it is sent a second time."""
         for call in calls:
             if call.task is None:
                 call.task = self.loop.create_task(call.work, context=Context())
                 call.task.add_done_callback(call.ended)
             else:
-                # Behind its first step, so that its `finally` blocks run.
+                # Cancel it after its first step, so that its `finally` blocks run.
                 self.loop.call_soon(call.task.cancel)
 
 

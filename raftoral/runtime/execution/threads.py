@@ -1,7 +1,7 @@
-"""The engine's own threads: pools for plain activities, and the event loops that it runs.
+"""The engine's own threads: pools for synchronous activities, and threads for event loops.
 
-All of them are daemon threads. Python closes every `ThreadPoolExecutor` and joins its threads as soon as
-the main thread returns. That is before `atexit` stops the node, and other threads may still be using it.
+All of them are daemon threads. Python shuts down every `ThreadPoolExecutor` and joins its threads as soon as the
+main thread returns. That happens before `atexit` stops the node, while other threads may still be using it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LOOP_THREADS_MAX: Final = 32
 class DaemonPool(ThreadPoolExecutor):
     """An executor that keeps working while the interpreter exits, and never delays the exit.
 
-    It uses nothing of its base class, which `loop.set_default_executor` insists on.
+    It subclasses `ThreadPoolExecutor` only because `loop.set_default_executor` requires that.
     """
 
     def __init__(self, most: int, name: str) -> None:
@@ -41,7 +41,7 @@ class DaemonPool(ThreadPoolExecutor):
         self._closed = False
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Run a call in a thread; `RuntimeError` if the pool is closed, or has no thread and can start none."""
+        """Run a call in a thread. Raises `RuntimeError` if the pool is closed or cannot start its first thread."""
         future: Future[T] = Future()
         with self._changed:
             if self._closed:
@@ -54,7 +54,7 @@ class DaemonPool(ThreadPoolExecutor):
         return future
 
     def _grow(self, job: Callable[[], None]) -> bool:
-        """Start a thread with its first job; False if the system refuses, and the others have to do."""
+        """Start a thread with its first job. Return False if the OS refuses and existing threads must run it."""
         name = f"{self._name}_{len(self._started)}"
         try:
             # In a list, so that the thread does not keep the job's arguments for its whole life.
@@ -77,7 +77,7 @@ class DaemonPool(ThreadPoolExecutor):
                     jobs.append(self._jobs.popleft()[1])
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Take no more calls; each thread ends when none is left."""
+        """Stop accepting calls. Each thread exits when the queue is empty."""
         with self._changed:
             self._closed = True
             waiting = [future for future, _ in self._jobs] if cancel_futures else []
@@ -99,21 +99,21 @@ def _run(future: Future[T], call: Callable[[], T]) -> None:
 
 
 class Threads:
-    """Up to ``most`` threads for each activity, so that slow ones never hold up others."""
+    """A pool of up to ``most`` threads for each activity, so that slow activities never block others."""
 
     def __init__(self, most: int) -> None:
         self._most = most
         self._pools: dict[str, DaemonPool] = {}
 
     def submit(self, activity: str, work: Callable[..., None], *args: Any) -> Future[None]:
-        """Run ``work`` in a thread, at once if the activity has one free or may start one."""
+        """Run ``work`` in the activity's pool, immediately if a thread is free or can be started."""
         pool = self._pools.get(activity)
         if pool is None:
             pool = self._pools[activity] = DaemonPool(self._most, f"raftoral-activity-{activity}")
         return pool.submit(work, *args)
 
     def close(self) -> None:
-        """Start nothing more; threads that still run are left to end by themselves."""
+        """Cancel the queued work. Running threads are left to finish."""
         for pool in self._pools.values():
             pool.shutdown(wait=False, cancel_futures=True)
 
@@ -131,7 +131,7 @@ def run_apart(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> 
 
 
 def _daemon(name: str, target: Callable[[], None]) -> threading.Thread:
-    # Since Python 3.14 a thread may inherit the context of the one that starts it.
+    # Since Python 3.14, a thread may inherit the context of the thread that starts it.
     thread = threading.Thread(target=Context().run, args=(target,), name=name, daemon=True)
     thread.start()
     return thread
@@ -152,7 +152,7 @@ def is_due_to_exit(error: BaseException | None) -> bool:
         if each is None or id(each) in seen:
             continue
         seen.add(id(each))
-        # By name: the application's own subclasses of RuntimeError are outcomes.
+        # Match by name: the application's own subclasses of RuntimeError are ordinary failures.
         if type(each).__name__ in ("RuntimeError", "PythonFinalizationError"):
             return True
         if isinstance(each, BrokenExecutor):

@@ -1,7 +1,7 @@
-"""What stands between an encrypted run and its group, on one node.
+"""Decrypts a run's events and encrypts its settlements.
 
-A codec may be asynchronous, and the owner of a run is not. So all that the owner will read is opened before
-it is asked, and what it settles is sealed afterwards, in order. Plain values are in memory only.
+A codec may be asynchronous, but `RunOwner` is synchronous. So everything that the owner will read is decrypted
+before it is called, and its settlements are encrypted afterwards, in order. Plaintext is kept only in memory.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 AGAIN_S: Final = 1.0
-"""How soon a codec that failed is asked again."""
+"""The delay before retrying a codec that failed."""
 
 EVENTS_MAX: Final = 500
-"""How many events one settlement has, so that it still fits an entry when each of them has grown."""
+"""The maximum number of events per settlement, so that it stays within an entry's size after encryption."""
 
 AT_ONCE_MAX: Final = 16
-"""So many events are sealed or opened without a turn of the loop."""
+"""The maximum number of events that are encrypted or decrypted without yielding to the loop."""
 
 
 class Vault:
-    """The plain values of one run: `raftoral.owner.core.Decrypted`."""
+    """The plaintext values of one encrypted run. Implements `raftoral.owner.core.Decrypted`."""
 
     def __init__(self, sealer: Sealer, run: Run, opened: Callable[[], None]) -> None:
-        """``opened`` is called when it is time to ask `has` again."""
+        """``opened`` is called when a background decryption ends, and `has` should be called again."""
         self.backlog: deque[Committed | Parked] = deque()
-        """What has happened, and waits until its events are opened."""
+        """Inputs for the run's owner that are waiting for their events to be decrypted."""
         self.problem = ""
         self.sealer = sealer
         self._run = run
@@ -53,28 +53,28 @@ class Vault:
         self._plain: dict[bytes | Sealed, Any] = {}
         self._unsealed: deque[tuple[Settle, Callable[[Settle | RaftoralError], None]]] = deque()
         self._proposed: dict[bytes, bytes] = {}
-        """The plain form of the events that were sealed here, until they are committed."""
+        """The plaintext of the events that were encrypted here, kept until they are committed."""
         self._tips: dict[bytes, bytes] = {}
-        """The digest behind the last settlement: as the owner works it out, and as the group will."""
+        """Maps the owner's digest after the last settlement to the digest that the group will compute."""
         self._opening: asyncio.Task[None] | None = None
         self._sealing: asyncio.Task[None] | None = None
 
     @property
     def busy(self) -> bool:
-        """Whether the run waits for the codec."""
+        """Whether the run is waiting for the codec."""
         return bool(self.backlog or self._opening or self._sealing)
 
     def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel all pending work."""
         for task in filter(None, (self._opening, self._sealing)):
             task.cancel()
         self._opening = self._sealing = None
         self._unsealed.clear()
         self.backlog.clear()
 
-    # -------------------------------------------------------------- opening
+    # -------------------------------------------------------------- decryption
     def has(self, stored: Iterable[bytes | Sealed]) -> bool:
-        """Return whether these events and payloads are open; if not, begin to open them."""
+        """Return whether these events and payloads are decrypted. If they are not, start decrypting them."""
         if self._opening is not None:
             return False
         lacking = []
@@ -91,7 +91,7 @@ class Vault:
     def _at_once(
         self, work: Callable[[T, Sealer], Coroutine[Any, Any, R]], given: T, count: int
     ) -> R | None:
-        """Return the result of work on ``count`` values; None if it needs a task, which also reports errors."""
+        """Run ``work`` on ``count`` values synchronously. Return None if it needs a task, which also reports errors."""
         sealer = self.sealer.immediate
         if sealer is None or count > AT_ONCE_MAX:
             return None
@@ -104,7 +104,7 @@ class Vault:
         raise AssertionError("this codec has waited")
 
     def just_sealed(self, stored: Sequence[bytes]) -> list[bytes] | None:
-        """Return the plain form of a single committed event that was sealed here, unless others wait before it."""
+        """Return the plaintext of a single committed event that was encrypted here, unless there is a backlog."""
         if self.backlog or len(stored) != 1 or is_beside(stored[0]):
             return None
         if (plain := self._proposed.pop(stored[0], None)) is None:
@@ -136,32 +136,32 @@ class Vault:
         await asyncio.sleep(AGAIN_S)
 
     def event(self, stored: bytes) -> bytes:
-        """Return an event that is open."""
+        """Return the plaintext of an event that has been decrypted."""
         plain: bytes = self._plain[stored]
         return plain
 
     def fed(self, events: Iterable[bytes]) -> None:
-        """Forget the events that are read only once: there is no bound to their number."""
+        """Discard the plaintext of events stored beside the history: they are read once, and are unbounded."""
         for stored in filter(is_beside, events):
             self._plain.pop(stored, None)
 
     def payload(self, stored: Any) -> Any:
-        """Return a payload that is open, as a copy: a handler may change it."""
+        """Return a copy of a decrypted payload, since a handler may modify it."""
         return deepcopy(self._plain[stored])
 
     def call(self, plain: bytes) -> bytes:
-        """Return what the group knows a call by."""
+        """Return the form in which the group identifies this call."""
         return plain if plain in map(str.encode, NOTES) else self.sealer.bare(plain)
 
-    # -------------------------------------------------------------- sealing
+    # -------------------------------------------------------------- encryption
     def sealed_at_once(self, settle: Settle) -> Settle | None:
-        """Return a settlement as it is proposed; None if it has to go by `seal`, which also reports errors."""
+        """Encrypt a settlement synchronously. Return None if it needs `seal`, which also reports errors."""
         if self._sealing is not None:
             return None
         return self._at_once(self._sealed, settle, len(settle.events))
 
     def seal(self, settle: Settle, done: Callable[[Settle | RaftoralError], None]) -> None:
-        """Seal a settlement, behind those before."""
+        """Encrypt a settlement in the background, after those already queued, and pass it to ``done``."""
         self._unsealed.append((settle, done))
         if self._sealing is None:
             self._sealing = asyncio.get_running_loop().create_task(self._seal_all())
@@ -183,7 +183,7 @@ class Vault:
     async def _sealed(self, settle: Settle, sealer: Sealer) -> Settle:
         events = [await sealer.seal_event(data, self._run.search) for data in settle.events]
         if settle.chain not in self._tips:
-            self._proposed.clear()  # What is left was refused; if not, it is opened as any other event.
+            self._proposed.clear()  # Leftovers were rejected, or else are decrypted like any other event.
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
         chain = self._tips.get(settle.chain, settle.chain)

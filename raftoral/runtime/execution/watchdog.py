@@ -1,11 +1,11 @@
-"""Stops a workflow that computes too long between two effects, so that it cannot stop a cluster.
+"""Aborts a workflow that computes for too long between two effects, so that it cannot stall a cluster.
 
-Workflows advance in the node's own thread. A `while True` without an effect would hold it for ever;
-after the limit a second thread raises `StepTooLong` inside the step. Only Python code can be
-interrupted so: one call into C that never returns cannot.
+Workflows run in the node's own thread, which a `while True` without an effect would block forever. After the time
+limit, a second thread raises `StepTooLong` inside the step. This interrupts only Python code, not a call into C
+that never returns.
 
-The limit is counted in looks of the watching thread, not read from a clock: a process that was
-stopped, or starved by others, did not compute meanwhile, and its steps are innocent.
+The limit is counted in checks by the watchdog thread, not read from a clock. A process that was suspended or
+starved of CPU did not compute in that time, and its steps should not be aborted.
 """
 
 from __future__ import annotations
@@ -23,42 +23,42 @@ CHECKS_PER_LIMIT: Final = 8
 
 
 class StepTooLong(BaseException):
-    """Raised inside a workflow's step; no `except Exception` of a workflow swallows it."""
+    """Raised inside a workflow's step. It is a `BaseException`, so that `except Exception` cannot swallow it."""
 
 
 class _TakenBack(BaseException):
-    """Raised and caught at once, in place of a `StepTooLong` that came too late."""
+    """Replaces a pending `StepTooLong` that came too late, and is caught immediately."""
 
 
 class Watchdog:
-    """Watches the steps of one thread, ``with watchdog: ...``; none may take over ``limit_s`` seconds."""
+    """Limits each ``with watchdog: ...`` block in one thread to ``limit_s`` seconds."""
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
         self._lock = threading.Lock()
         self._looks: int | None = None
-        """How often the step that runs now was seen; None between steps."""
+        """The number of checks that have seen the current step. None between steps."""
         self._fired = False
         self._watched = 0
         self._begun = threading.Event()
-        """Set when a step begins: a node without work does not wake this thread."""
+        """Set when a step starts, so that the watchdog thread can sleep while the node is idle."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="raftoral-watchdog", daemon=True)
 
     def start(self) -> None:
-        """Watch the calling thread from now on."""
+        """Start watching the calling thread."""
         self._watched = threading.get_ident()
         self._thread.start()
 
     def stop(self) -> None:
-        """End the watching thread."""
+        """Stop the watchdog thread."""
         self._stop.set()
         self._begun.set()
         if self._thread.is_alive():
             self._thread.join()
 
     def __enter__(self) -> None:
-        """Watch the body; it is left by `StepTooLong` when it takes longer than the limit."""
+        """Start timing the block. `StepTooLong` is raised in it if it exceeds the limit."""
         with self._lock:
             self._fired = False
             self._looks = 0
@@ -69,14 +69,13 @@ class Watchdog:
         with self._lock:
             self._looks = None
             if self._fired:
-                # The step may have ended by itself just now: what is not raised yet must not be.
+                # The step may have just finished by itself, so an exception that is still pending must not be raised.
                 self._fired = False
                 self._take_back()
 
     def _take_back(self) -> None:
-        # To clear an exception leaves CPython 3.11 with a flag that says there is one. Every
-        # call is slower then, and the first one under a debugger never returns. So another one takes
-        # its place, and is raised here.
+        # Clearing a pending exception leaves a flag set in CPython 3.11. That slows every call, and under a
+        # debugger the first call never returns. So replace the exception with another one, and catch that here.
         try:
             _raise_in(self._watched, _TakenBack)
             while True:
@@ -85,7 +84,7 @@ class Watchdog:
             pass
 
     def each(self, items: Iterable[T]) -> Iterator[T]:
-        """Yield the items within one step, whose limit is then for each of them."""
+        """Yield the items inside one watched block, restarting the time limit for each."""
         for item in items:
             self._looks = 0
             yield item
@@ -93,19 +92,22 @@ class Watchdog:
     def _watch(self) -> None:
         while not self._stop.wait(self.limit_s / CHECKS_PER_LIMIT):
             self._begun.clear()
-            # `stop` may have set it just before: then nobody sets it again.
+            # `stop` may have set the event just before we cleared it, and nothing would set it again.
             if not self._stop.is_set() and not self.look():
                 self._begun.wait()
 
     def look(self) -> bool:
-        """Count that a step was seen, and stop it if that was once too often; return whether one runs."""
+        """Count one check of the current step, and abort the step if it is over the limit.
+
+        Returns whether a step is running.
+        """
         with self._lock:
             if self._looks is None:
                 return False
             self._looks += 1
             if self._looks > CHECKS_PER_LIMIT:
                 self._fired = True
-                # Again after the limit: the step's own handlers may compute too long.
+                # Restart the count: the step's exception handlers may also compute for too long.
                 self._looks = 0
                 _raise_in(self._watched, StepTooLong)
             return True

@@ -1,7 +1,8 @@
-"""A process that computes activities for a node: ``python -m raftoral.runtime.execution.worker FD``.
+"""A worker process that runs activities for a node: ``python -m raftoral.runtime.execution.worker FD``.
 
-Owns the other end of `raftoral.runtime.execution.workers`. One thread reads the connection and ends the
-process with it; the main thread does one job after the other. What a job raises is its failure.
+This is the counterpart of `raftoral.runtime.execution.workers`. One thread reads from the connection, and exits
+the process when it closes. The main thread runs one job at a time, and reports any exception as the job's
+failure.
 """
 
 from __future__ import annotations
@@ -40,15 +41,15 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 TRACE_BYTES_MAX = 16 * 1024
-"""How much of a traceback, its end, the node gets for its log."""
+"""The maximum size of a traceback that is sent to the node's log. Its end is kept."""
 
 
 class _Refused(Exception):
-    """The activity cannot be called in this process, so nothing of it has run."""
+    """The activity cannot be called in this process. None of its code has run."""
 
 
 class RemotePulse(Pulse):
-    """Passes heartbeats on to the node."""
+    """Forwards heartbeats to the node."""
 
     __slots__ = ("_send",)
 
@@ -63,7 +64,7 @@ class RemotePulse(Pulse):
 
 
 class Worker:
-    """One connection and what is done for it."""
+    """Runs the jobs that arrive on one connection."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -73,7 +74,7 @@ class Worker:
         self._results: RemoteResults | None = None
 
     def serve(self) -> None:
-        """Do jobs until the node hangs up, which ends the process."""
+        """Run jobs until the node closes the connection, which exits the process."""
         threading.Thread(target=self._read, daemon=True).start()
         while True:
             self._do(*self._jobs.get())
@@ -83,7 +84,7 @@ class Worker:
             while True:
                 self._take(*self._message())
         finally:
-            os._exit(0)  # The node is gone, also if it was killed: the result is no longer needed.
+            os._exit(0)  # The node has stopped or was killed, so the result is no longer needed.
 
     def _take(self, kind: str, *fields: Any) -> None:
         if kind == "path":
@@ -169,7 +170,7 @@ class Worker:
 
 
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
-    """Return the function of an activity; `_Refused` if it is not to be found here."""
+    """Import the function of an activity. Raises `_Refused` if that fails."""
     try:
         django_support.set_up()
         found: Any = _main(file) if module == "__main__" else importlib.import_module(module)
@@ -187,13 +188,13 @@ def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
 def _check_binds(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
-    """Refuse a call that the node's function takes and this one does not: the files have changed since."""
+    """Refuse a call that does not match the function's signature: the files changed after the node started."""
     if why := unbound(function, len(args), kwargs):
         raise _Refused(why)
 
 
 def _main(file: str) -> ModuleType:
-    """Return what the node runs as its main module, imported without running it as one."""
+    """Import the node's main module under another name, so that its ``__main__`` block does not run."""
     if MAIN not in sys.modules:
         spec = importlib.util.spec_from_file_location(MAIN, file)
         if spec is None or spec.loader is None:
@@ -211,7 +212,7 @@ def _main(file: str) -> ModuleType:
 def _typed(
     function: Callable[..., Any], rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments as the types that the function declares for them."""
+    """Convert the arguments to the types that the function declares."""
     bound = signature_of(function).bind(*args, **kwargs)
     hints, read = rules.hints.of(function), rules.values.taken
     for name, value in bound.arguments.items():
@@ -227,7 +228,7 @@ def _typed(
 
 
 def main() -> None:
-    """Serve the connection whose number stands on the command line."""
+    """Serve the connection whose file descriptor is given on the command line."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     Worker(socket.socket(fileno=int(sys.argv[1]))).serve()
 

@@ -1,12 +1,16 @@
-"""Processes for activities that compute: started when needed, ended with what they compute.
+"""A pool of worker processes for CPU-bound activities, started on demand.
 
-Owns the worker processes of one node and the queue for them. A worker is this interpreter running
-`raftoral.runtime.execution.worker`; it does one job at a time and is kept for the next. The rules it keeps:
-nothing but plain bytes crosses; a job that is no longer needed takes its process with it, since
-nothing else stops a computation; a worker outlives neither its node nor its job's end by accident.
+A worker is the same interpreter running `raftoral.runtime.execution.worker`. It runs one job at a time, and is
+reused for later jobs.
 
-Why not `concurrent.futures.ProcessPoolExecutor`: it pickles what crosses, imports the main module
-again in each process, and cannot end one job.
+Invariants:
+
+- Only plain bytes cross the process boundary.
+- Cancelling a job kills its process, since nothing else can stop a computation.
+- A worker never outlives its node.
+
+`concurrent.futures.ProcessPoolExecutor` is unsuitable: it pickles arguments and results, imports the main module
+again in each process, and cannot kill a single job.
 """
 
 from __future__ import annotations
@@ -34,27 +38,26 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 IDLE_S: Final = 60.0
-"""How long a worker without work is kept."""
+"""How long an idle worker is kept."""
 
 MAIN: Final = "__raftoral_main__"
-"""What a worker calls the module that the node runs as ``__main__``."""
+"""The name under which a worker imports the node's ``__main__`` module."""
 
 MESSAGE_BYTES_MAX: Final = 2 * EVENT_BYTES_MAX
 LENGTH: Final = Struct(">I")
 
 
 def framed(*record: object) -> bytes:
-    """Return one message between a node and a worker."""
+    """Encode a length-prefixed message between a node and a worker."""
     data = pack_record(record)
     return LENGTH.pack(len(data)) + data
 
 
 class Job:
-    """One attempt for a worker; ``done`` is called once, unless it is cancelled.
+    """One attempt for a worker to run. ``done`` is called once, unless the job is cancelled.
 
-    ``refused`` is called instead, with the reason, if the worker cannot call the function.
-
-    ``trace`` is the traceback of what it raised, as text.
+    If the worker cannot call the function, ``refused`` is called instead, with the reason. ``trace`` is the
+    formatted traceback if the activity raised.
     """
 
     __slots__ = ("begun", "done", "pulse", "refused", "request", "trace", "worker")
@@ -79,9 +82,9 @@ class Job:
 def request_of(
     function: Callable[..., Any], call: Invocation, context: ActivityContext, *, typed: bool
 ) -> bytes:
-    """Return the message that asks for an attempt; refuses arguments that cannot be stored.
+    """Encode the message that requests an attempt. Raises an error for arguments that cannot be serialized.
 
-    ``typed`` says that the result is checked against what the function declares.
+    If ``typed`` is set, the result is checked against the function's return type.
     """
     module = function.__module__
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
@@ -102,7 +105,7 @@ def request_of(
 
 
 class Workers:
-    """The workers of one node, at most ``most`` at once; all methods belong to its loop."""
+    """A node's pool of at most ``most`` workers. All methods must be called on the node's loop."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -114,17 +117,17 @@ class Workers:
         self._closed = False
 
     def run(self, job: Job) -> None:
-        """Have a worker do ``job``, as soon as one is free."""
+        """Run ``job`` as soon as a worker is free."""
         self._waiting.append(job)
         self._assign()
 
     def ask_to_end(self, job: Job) -> None:
-        """Ask the activity to end: its result is no longer needed. It may still go on."""
+        """Notify the job's activity that it is cancelled. It may still keep running."""
         if job.worker is not None:
             job.worker.send(framed("cancel"))
 
     def cancel(self, job: Job) -> None:
-        """Give a job up: `done` is not called, and the process that does it is ended."""
+        """Abandon a job and kill its process. `done` is not called."""
         if job in self._waiting:
             self._waiting.remove(job)
         elif job.worker is not None:
@@ -133,7 +136,7 @@ class Workers:
             worker.kill()
 
     def close(self) -> None:
-        """End every worker."""
+        """Kill all workers."""
         self._closed = True
         self._waiting.clear()
         for worker in list(self._workers):
@@ -141,7 +144,7 @@ class Workers:
             worker.kill()
             worker.process.wait()
 
-    # -------------------------------------------------------------- for workers
+    # -------------------------------------------------------------- called by workers
     def _assign(self) -> None:
         while self._waiting and not self._closed:
             if self._idle:
@@ -150,28 +153,28 @@ class Workers:
                 worker = _Worker(self, self._loop)
                 self._workers.add(worker)
                 self.spawn(worker.connect())
-                return  # It asks for work when it is ready.
+                return  # The worker calls `free` when it is ready.
             else:
                 return
 
     def spawn(self, work: Any) -> None:
-        """Run a coroutine as a task, and keep that until it ends."""
+        """Run a coroutine as a task, and keep a reference until it finishes."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def free(self, worker: _Worker) -> None:
-        """Take a worker that is ready for the next job."""
+        """Mark a worker as ready for its next job."""
         self._idle.append(worker)
         self._assign()
 
     def leaves(self, worker: _Worker) -> None:
-        """Stop giving work to a worker."""
+        """Stop assigning jobs to a worker."""
         if worker in self._idle:
             self._idle.remove(worker)
 
     def lost(self, worker: _Worker) -> None:
-        """See to what a worker leaves whose connection has ended."""
+        """Clean up after a worker whose connection has closed."""
         self.leaves(worker)
         if not self._closed:
             self.spawn(self._bury(worker))
@@ -181,7 +184,9 @@ class Workers:
         self._workers.discard(worker)
         job, worker.job = worker.job, None
         if job is None and not worker.ready and self._waiting:
-            job = self._waiting.popleft()  # Else processes that cannot start would go on for ever.
+            job = (
+                self._waiting.popleft()
+            )  # Otherwise we would respawn forever a process that cannot start.
         if job is not None:
             job.worker = None
             how = f"by signal {-code}" if code < 0 else f"with code {code}"
@@ -190,7 +195,7 @@ class Workers:
 
 
 class _Worker(asyncio.Protocol):
-    """One process and the connection with it."""
+    """One worker process and the connection to it."""
 
     def __init__(self, workers: Workers, loop: asyncio.AbstractEventLoop) -> None:
         self.job: Job | None = None
@@ -204,7 +209,7 @@ class _Worker(asyncio.Protocol):
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
                 env=django_support.environment(),
-                # So that Ctrl-C reaches the node only, which then ends its workers.
+                # So that Ctrl-C reaches only the node, which then stops its workers.
                 start_new_session=True,
             )
         self._transport: asyncio.Transport | None = None
@@ -212,7 +217,7 @@ class _Worker(asyncio.Protocol):
         self._idle: asyncio.TimerHandle | None = None
 
     async def connect(self) -> None:
-        """Begin to talk with the process."""
+        """Open the connection to the process."""
         self._socket.setblocking(False)
         try:
             await self._loop.create_connection(lambda: self, sock=self._socket)
@@ -220,7 +225,7 @@ class _Worker(asyncio.Protocol):
             self._workers.lost(self)
 
     def begin(self, job: Job) -> None:
-        """Do ``job`` now."""
+        """Send ``job`` to the process."""
         if self._idle is not None:
             self._idle.cancel()
         self.job, job.worker = job, self
@@ -228,12 +233,12 @@ class _Worker(asyncio.Protocol):
         self.send(job.request)
 
     def send(self, message: bytes) -> None:
-        """Send a message; one to a process that is gone is lost, as its job will be."""
+        """Send a message. If the process is gone, the message is dropped and its job fails later."""
         if self._transport is not None:
             self._transport.write(message)
 
     def kill(self) -> None:
-        """End the process now."""
+        """Kill the process."""
         self.process.kill()
         if self._transport is not None:
             self._transport.abort()
@@ -241,18 +246,18 @@ class _Worker(asyncio.Protocol):
             self._socket.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the process the paths to import from; it answers when it is ready."""
+        """Send the import paths to the process, which responds when it is ready."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self.send(framed("path", sys.path))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report what is left."""
+        """Report the lost worker to the pool."""
         self._transport = None
         self._workers.lost(self)
 
     def data_received(self, data: bytes) -> None:
-        """Take the messages of the process."""
+        """Parse and handle the messages from the process."""
         self._buffer += data
         while len(self._buffer) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._buffer)
@@ -291,7 +296,7 @@ class _Worker(asyncio.Protocol):
             else:
                 job.done(bool(fields[0]), unpack(fields[1]))
         self.ready = True
-        # One that has refused keeps the code that it has imported; the next one reads the files again.
+        # Retire a worker that refused: it keeps its imported code, whereas a new one reads the files again.
         self._idle = self._loop.call_later(0.1 if kind == "refused" else IDLE_S, self.retire)
         self._workers.free(self)
 
@@ -302,7 +307,7 @@ class _Worker(asyncio.Protocol):
             self.send(framed("result", *response))
 
     def retire(self) -> None:
-        """End a process that has nothing to do: it ends with its connection."""
+        """Close the connection of an idle worker, which makes its process exit."""
         if self.job is None and self._transport is not None:
             self._workers.leaves(self)
             self._transport.close()

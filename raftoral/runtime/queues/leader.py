@@ -1,9 +1,9 @@
-"""Looks after the queues of the groups that this node leads.
+"""Expires permit leases and admits waiting calls in the groups that this node leads.
 
-Owns when something new was last heard of each session, and no more: what sessions hold stands in the
-group's state. It ends those that are silent for too long, has time looked at where a rate holds calls up,
-and brings nodes that are no members of the group the news of their permits. A message that is lost costs
-a moment, because each session asks every two seconds.
+The permits themselves are in the group's state. This module only tracks when each session last renewed its lease.
+It ends sessions that are silent for too long, proposes an entry when a rate limit allows more calls, and notifies
+nodes outside the group of their permits. A lost notification causes only a short delay, because each session
+polls every two seconds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = logging.getLogger("raftoral.queues")
 
 
 class QueueLeader:
-    """The queues of the groups that this node leads; all methods belong to the node's loop."""
+    """Maintains the queues of the groups that this node leads. All methods must be called on the node's loop."""
 
     def __init__(
         self, routing: Routing, permits: Permits, now: Callable[[GroupId], Millis]
@@ -37,19 +37,19 @@ class QueueLeader:
         self._permits = permits
         self._now = now
         self._led: dict[GroupId, dict[str, tuple[int, float]] | None] = {}
-        """The last turn of each session, and when it was first seen; None: no queue is in use."""
+        """For each group, each session's last turn and when it was first seen. None if no queue is in use."""
         self._tending: dict[GroupId, asyncio.Task[None]] = {}
         self._telling: set[asyncio.Task[None]] = set()
 
     def leads(self, group: GroupId, leads: bool) -> None:
-        """Begin or stop to look after the queues of a group."""
+        """Start or stop maintaining a group's queues when its leadership changes."""
         if leads:
             self._led[group] = {}
         else:
             self._led.pop(group, None)
 
     def applied(self, group: GroupId, events: Iterable[execution.Event]) -> None:
-        """Take what a group has just applied."""
+        """Process the events that a group has just applied."""
         for event in events:
             if isinstance(event, execution.Permitted):
                 self._permits.permitted(group, event.session, event.number)
@@ -59,7 +59,7 @@ class QueueLeader:
                 self._led[group] = {}
 
     def _tell(self, group: GroupId, event: execution.Permitted) -> None:
-        """Bring the news to a node that does not apply the entries of the group itself."""
+        """Send a granted permit to the session's node, unless that node applies the group's log itself."""
         session = queues.session(self._routing.state(group), event.session)
         if session is not None and session.node not in self._routing.members(group):
             call = self._routing.call(
@@ -70,7 +70,7 @@ class QueueLeader:
             task.add_done_callback(self._telling.discard)
 
     def tick(self) -> None:
-        """Look at all queues that are in use."""
+        """Check all queues that are in use."""
         for group, seen in self._led.items():
             if seen is not None and group not in self._tending:
                 self._look(group, seen)
@@ -95,14 +95,14 @@ class QueueLeader:
             self._led[group] = None
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel all pending tasks."""
         for task in [*self._tending.values(), *self._telling]:
             task.cancel()
         self._led.clear()
 
 
 async def _quietly(work: Coroutine[object, object, object]) -> None:
-    """Do something that is done again if it does not come through."""
+    """Await ``work``, and only log its failure: a later tick or poll makes up for it."""
     try:
         await work
     except RaftoralError as error:

@@ -1,9 +1,13 @@
-"""The permits of this node: what its calls wait for in queues, and what they hold.
+"""Requests, holds and releases the queue permits of this node's calls.
 
-Owns one *session* for each group whose queues are used here (`raftoral.machines.queues`). All that happens
-in the meantime shares one turn, which is one entry. The rules it keeps: a call begins only while the
-session's lease holds, and is stopped when that ends; a permit is given back only once the code of the call
-runs no more. What cannot be stopped is a function in a thread: it goes on to its end.
+The node has one *session* for each group whose queues it uses (see `raftoral.machines.queues`). A session batches
+its requests and releases into *turns*. Each turn is one log entry, and renews the session's lease.
+
+Invariants:
+
+- A call starts only while the session's lease is valid, and is stopped when the lease expires. A function in a
+  thread cannot be stopped, and runs to completion.
+- A permit is released only after the call's code has stopped running.
 """
 
 from __future__ import annotations
@@ -29,27 +33,27 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.queues")
 
 RENEW_S: Final = 2.0
-"""How soon a session takes its next turn if nothing happens."""
+"""The interval at which an idle session renews its lease."""
 
 PAUSE_FIRST_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
-"""How soon a command is repeated that did not come through."""
+"""The initial and maximum delay before a failed proposal is retried."""
 
 ASKS_MAX: Final = 200
 BACK_MAX: Final = 10_000
-"""How many calls ask, and how many permits go back, in one turn: an entry has 512 KiB."""
+"""The maximum numbers of requests and releases per turn, since an entry is limited to 512 KiB."""
 
 
 LOOK_EVERY_TURNS: Final = 16
-"""How often a busy session looks at all that it holds."""
+"""A busy session fetches the full list of its permits once in this many turns."""
 
 REST_S: Final = 1.0
 END_EVERY_S: Final = 0.05
-"""How long a node that stops waits until its permits are back, and how often it looks."""
+"""How long a stopping node waits for its permits to be released, and how often it checks."""
 
 
 class Permit:
-    """The place of one call in its queue, and from `held` on its permit, until it is given back."""
+    """One call's place in its queue. Once ``held`` is set, the call may run until the permit is released."""
 
     __slots__ = ("_session", "held", "number", "told")
 
@@ -62,17 +66,17 @@ class Permit:
         self.held = False
 
     def give_back(self) -> None:
-        """Let others have it: the call runs no more, or is not to begin. Again changes nothing."""
+        """Release the permit or withdraw the request, once the call has stopped or will not start. Idempotent."""
         self._session.give_back(self.number)
 
 
 class Permits:
-    """The sessions of one node; all methods belong to its loop."""
+    """The queue sessions of one node. All methods must be called on the node's loop."""
 
     def __init__(
         self, routing: Routing, unique: Callable[[], str], wall: Callable[[], Millis]
     ) -> None:
-        """``wall`` returns the time of this machine's clock."""
+        """``wall`` returns this machine's wall-clock time."""
         self._routing = routing
         self._wall = wall
         self._process = unique() + "x"
@@ -82,10 +86,11 @@ class Permits:
         routing.serve("queues.permitted", self._serve_permitted)
 
     def ask(self, place: Place, since: Millis, told: Callable[[Permit, bool], None]) -> Permit:
-        """Wait in a queue; ``told`` is called in a later turn when the permit is there, or lost.
+        """Request a permit. ``told`` is called in a later loop iteration, when it is granted or lost.
 
-        ``since`` says how old the call is. Lost is also a place that has no permit yet: ask again then.
-        Raises `Unavailable` while this node does not know the groups.
+        ``since`` is the time at which the call was first requested. A request can also be lost before it is
+        granted, and the caller should then repeat it. Raises `Unavailable` until this node has learned the
+        cluster's groups.
         """
         group = self._routing.group_of(place.queue)
         if place.declared is not None:
@@ -97,14 +102,14 @@ class Permits:
         return self._sessions[group].ask(place, since, told)
 
     def declare(self, queue: Queue) -> None:
-        """Have the cluster know what the code says of a queue, as long as that takes."""
+        """Propose the limits that the code declares for a queue, retrying in the background until committed."""
         if queue not in self._declared:
             command = PutQueue(queue.name, *queue.limits, declared=True).encode()
             said = _insist(self._routing, lambda: self._routing.group_of(queue.name), command)
             self._declared[queue] = asyncio.get_running_loop().create_task(said)
 
     def permitted(self, group: GroupId, session: str, number: int) -> None:
-        """Take the news that a call of a session has its permit."""
+        """Handle the notification that a session's call was granted its permit."""
         ours = self._sessions.get(group)
         if ours is not None and ours.name == session:
             ours.permitted(number)
@@ -117,17 +122,17 @@ class Permits:
             del self._sessions[session.group]
 
     def tick(self) -> None:
-        """Stop the calls whose lease is over; called several times a second."""
+        """Stop the calls whose lease has expired. Called several times a second."""
         for session in [*self._sessions.values()]:
             session.tick()
 
     async def rest(self) -> None:
-        """Wait a moment until all is given back, so that nobody has to wait for the end of a lease."""
+        """Wait briefly for all permits to be released, so that other calls need not wait for a lease to expire."""
         if ending := [session.end() for session in self._sessions.values()]:
             await asyncio.wait(ending, timeout=REST_S)
 
     def close(self) -> None:
-        """Take no more turns."""
+        """Cancel all sessions and pending declarations."""
         for task in self._declared.values():
             task.cancel()
         for session in self._sessions.values():
@@ -136,7 +141,7 @@ class Permits:
 
 
 class _Session:
-    """What this process has asked for in the queues of one group."""
+    """This process's requests and permits in the queues of one group."""
 
     def __init__(
         self,
@@ -159,18 +164,18 @@ class _Session:
         self._asks: dict[int, tuple[str, str, int, Millis]] = {}
         self._back: list[int] = []
         self._ended: list[str] = []
-        """Sessions of former processes of this node, which hold nothing any more."""
+        """Sessions to end with the next turn, such as those of this node's earlier processes."""
         self._news = asyncio.Event()
         self._pause_s = RENEW_S
         self._sent = self._now()
         """When the last turn was sent."""
         self._since: tuple[float, float] | None = None
-        """When the last turn was sent that the group has taken: the lease counts from there."""
+        """When the last committed turn was sent. The lease counts from this time."""
         self._task = self._loop.create_task(self._run())
 
     # -------------------------------------------------------------- calls
     def ask(self, place: Place, since: Millis, told: Callable[[Permit, bool], None]) -> Permit:
-        """Put a call into its queue with the next turn."""
+        """Add a request for a permit to the next turn."""
         permit = Permit(self, next(self._numbers), told)
         self._open[permit.number] = permit
         self._asks[permit.number] = (place.queue, place.key, place.priority, since)
@@ -178,36 +183,36 @@ class _Session:
         return permit
 
     def give_back(self, number: int) -> None:
-        """Drop a call with the next turn."""
+        """Release a permit with the next turn, or drop the request if it has not been sent."""
         if self._open.pop(number, None) is not None and self._asks.pop(number, None) is None:
             self._back.append(number)
             self._news.set()
 
     def permitted(self, number: int) -> None:
-        """Let a call begin, unless the lease is over."""
+        """Allow a call to start, unless the lease has expired."""
         permit = self._open.get(number)
         if permit is None or permit.held:
             return
         if self._since is None:
-            self._since = self._sent  # The group took the first turn; its answer is on its way.
+            self._since = self._sent  # The first turn was committed, and its response is in flight.
         if self._holds():
             permit.held = True
             permit.told(permit, True)
 
     def end(self) -> asyncio.Task[None]:
-        """Return what ends once all calls are over and the group knows it."""
+        """Return a task that finishes once all calls have ended and the group has committed that."""
         self._pause_s = END_EVERY_S
         self._news.set()
         return self._task
 
     # -------------------------------------------------------------- turns
     async def _run(self) -> None:
-        """Take one turn after the other, until nothing is left to say or the group has ended this."""
+        """Propose one turn after another, until the session has no calls left or the group ends it."""
         for turn in count(1):
             if turn > 1 and not await self._has_news():
                 self._over(self)
                 self._ended.append(self.name)
-            # Where nothing is asked for, the answer names all permits: also those whose news was lost.
+            # The response to a turn without requests lists all permits, even those whose notification was lost.
             asks = dict(islice(self._asks.items(), ASKS_MAX if turn % LOOK_EVERY_TURNS else 0))
             for number in asks:
                 del self._asks[number]
@@ -233,7 +238,7 @@ class _Session:
                 self.permitted(number)
 
     async def _has_news(self) -> bool:
-        """Return when there is something to say, or the lease is to be renewed; False if neither."""
+        """Wait for new work or for the next renewal. Return False if the session is no longer needed."""
         if not (self._asks or self._back or self._ended):
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._sent[0] + self._pause_s):
@@ -243,23 +248,23 @@ class _Session:
 
     # -------------------------------------------------------------- the lease
     def _now(self) -> tuple[float, float]:
-        """Return the time of both clocks: one stands still while the machine sleeps, one can be set."""
+        """Return the monotonic and wall-clock times. The first stops during suspend, and the second can be set."""
         return self._loop.time(), self._wall() / 1_000
 
     def _holds(self) -> bool:
-        """Return whether the lease lasts, by each of the clocks."""
+        """Return whether the lease is valid according to both clocks."""
         assert self._since is not None, "there is a lease once the group has taken a turn"
         return all(
             now < since + LEASE_S for now, since in zip(self._now(), self._since, strict=True)
         )
 
     def tick(self) -> None:
-        """Stop all calls if the lease is over."""
+        """Stop all calls if the lease has expired."""
         if self._since is not None and not self._holds():
             self._lapse()
 
     def _lapse(self) -> None:
-        """Stop all calls: the group may soon give their permits to others."""
+        """Stop all calls, because the group may soon grant their permits to others."""
         self._over(self)
         self.close()
         permits, self._open = self._open, {}
@@ -267,12 +272,12 @@ class _Session:
             permit.told(permit, False)
 
     def close(self) -> None:
-        """Take no more turns."""
+        """Stop proposing turns."""
         self._task.cancel()
 
 
 async def _insist(routing: Routing, group: Callable[[], GroupId], command: bytes) -> Result:
-    """Have a group take a command, as often as that takes; a copy changes nothing."""
+    """Propose an idempotent command, retrying with backoff until it is committed."""
     pause_s = PAUSE_FIRST_S
     while True:
         try:

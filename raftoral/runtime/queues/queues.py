@@ -1,4 +1,4 @@
-"""The queues of the cluster, on any node: shown, and given other limits."""
+"""Lists the cluster's queues and changes their limits, from any node."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 class Queues:
-    """The queues as one node can show and change them."""
+    """The queue operations of one node."""
 
     def __init__(self, routing: Routing, unique: Callable[[], str], own: Collection[str]) -> None:
-        """``own`` are the names of the queues that this node's registry declares."""
+        """``own`` holds the names of the queues that this node's registry declares."""
         self._routing = routing
         self._own = own
         self._declared: dict[str, Limits] = {}
@@ -33,7 +33,7 @@ class Queues:
         routing.serve("queue.list", self._serve_list)
 
     async def all(self) -> list[QueueView]:
-        """Return the queues of all groups, by name."""
+        """Return the queues of all groups, sorted by name."""
         found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
         return sorted(chain.from_iterable(found), key=lambda view: view.name)
 
@@ -52,7 +52,10 @@ class Queues:
         return [[*astuple(view)] for view in views]
 
     async def declare(self, name: str, limits: Limits) -> None:
-        """Declare the queue of a start, unless the registry does. One without limits replaces none."""
+        """Declare the queue that a start request names, unless the registry already declares it.
+
+        A declaration without limits does not replace an existing declaration.
+        """
         if name in self._own or self._declared.get(name) == limits:
             return
         if limits != Limits() or not any(
@@ -63,7 +66,7 @@ class Queues:
         self._declared[name] = limits
 
     async def set(self, queue: Queue, request: str | None = None) -> None:
-        """Give a queue these limits; the same ``request`` does so once."""
+        """Set a queue's limits. Requests with the same ``request`` id are deduplicated."""
         command = PutQueue(queue.name, *queue.limits, request=request or self._unique())
         await self._routing.propose(self._routing.group_of(queue.name), command.encode())
 

@@ -32,13 +32,13 @@ _DEFAULTS: Final[dict[str, dict[str, object]]] = {
 
 
 class Command(BaseCommand):
-    """Passes its arguments on to `raftoral`."""
+    """Forwards its arguments to `raftoral`."""
 
     help = "Run a raftoral command with this project's settings and workflows."
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Take any words; for `call_command`."""
+        """Accept any arguments, for `call_command`."""
         parser.add_argument("args", nargs=REMAINDER)
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -57,7 +57,7 @@ class Command(BaseCommand):
 
 
 def _without_djangos_options(words: Sequence[str]) -> list[str]:
-    """Drop the options that Django has already acted on."""
+    """Remove the options that Django has already handled."""
     kept, rest = [], iter(words)
     for word in rest:
         if word in ("--settings", "--pythonpath"):

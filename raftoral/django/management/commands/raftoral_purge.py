@@ -1,4 +1,4 @@
-"""`manage.py raftoral_purge`: deletes the stored results that no run can need again."""
+"""`manage.py raftoral_purge`: deletes the stored results that no run can need any more."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ class Command(BaseCommand):
     help = "Delete old results of transactional activities, except those of runs that may repeat a step."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Take the age and the database."""
+        """Add the options for the age and the database."""
         parser.add_argument("--older-than", default="7d", help="Such as 12h or 30d (default: 7d).")
         parser.add_argument("--database", default=DEFAULT_DB_ALIAS, choices=tuple(connections))
 
     def handle(self, *args: str, **options: Any) -> None:
-        """Purge, and report the number of rows."""
+        """Delete the rows and print their number."""
         try:
             count = purge(older_than=options["older_than"], using=options["database"])
         except RaftoralError as error:
