@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Durable"]
 
-_ANSWER: Final = TypeAdapter(ModelResponse)
+_RESPONSE: Final = TypeAdapter(ModelResponse)
 _RESULTS: Final[dict[str, TypeAdapter[Any]]] = {
     "": TypeAdapter(ToolReturnContent),
     "ToolReturn": TypeAdapter(ToolReturn),
@@ -88,10 +88,10 @@ class Durable(AbstractCapability[Any]):
         if attempt_context.get(None) is None:
             return await handler()
         agent = None if ctx.agent is None else ctx.agent.name
-        question = digest(
+        input_digest = digest(
             ctx.prompt, conversation(ctx.messages), ctx.deps, ctx.user_id, ctx.metadata
         )
-        self._run = attempt_context.get(), agent or "agent", question
+        self._run = attempt_context.get(), agent or "agent", input_digest
         with _named(*self._run):
             try:
                 return await handler()
@@ -102,9 +102,9 @@ class Durable(AbstractCapability[Any]):
 
     async def _remember(self, part: str, function: Callable[[], Any]) -> Any:
         if self._parts is None:
-            around, agent, question = self._run
-            name = around.inside(f"{agent}-{digest(question, part)}").part
-            self._parts = replace(around, part=around.memory.claim_next(name))
+            outer, agent, input_digest = self._run
+            name = outer.inside(f"{agent}-{digest(input_digest, part)}").part
+            self._parts = replace(outer, part=outer.memory.claim_next(name))
         token = attempt_context.set(self._parts)
         try:
             return await remember(part, function)
@@ -116,26 +116,26 @@ class Durable(AbstractCapability[Any]):
     ) -> ModelResponse:
         """Call the model once for each step of the agent run, or return the stored response."""
         if attempt_context.get(None) is None:
-            answer: ModelResponse = await handler(request_context)
-            return answer
+            result: ModelResponse = await handler(request_context)
+            return result
 
-        asked = False
+        was_called = False
 
-        async def ask() -> list[Any]:
-            nonlocal asked
-            asked = True
+        async def call_model() -> list[Any]:
+            nonlocal was_called
+            was_called = True
             with metering.measured(ctx.usage) as spent:
                 response = await handler(request_context)
             # The agent counts a stored response's own usage, but not that of rejected responses or compactions.
             own = [each.usage for each in (response, *(response.failed_attempts or ()))]
-            more = metering.stored(spent, *filter(None, own))
-            return [_ANSWER.dump_json(response, exclude_none=True), more]
+            extra_usage = metering.stored(spent, *filter(None, own))
+            return [_RESPONSE.dump_json(response, exclude_none=True), extra_usage]
 
-        self._request = f"request-{ctx.run_step}-{_question(request_context)}"
-        response, more = await self._remember(self._request, ask)
-        if not asked:
-            metering.restore(ctx.usage, more)
-        return _ANSWER.validate_json(response)
+        self._request = f"request-{ctx.run_step}-{_request_digest(request_context)}"
+        response, extra_usage = await self._remember(self._request, call_model)
+        if not was_called:
+            metering.restore(ctx.usage, extra_usage)
+        return _RESPONSE.validate_json(response)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any
@@ -144,11 +144,11 @@ class Durable(AbstractCapability[Any]):
         if attempt_context.get(None) is None:
             return await handler(args)
 
-        used = False
+        was_called = False
 
-        async def use() -> list[Any]:
-            nonlocal used
-            used = True
+        async def call_tool() -> list[Any]:
+            nonlocal was_called
+            was_called = True
             with metering.measured(ctx.usage) as spent:
                 outcome = await _outcome(handler, args)
             return [*outcome, metering.stored(spent), _enqueued(ctx, call)]
@@ -156,8 +156,8 @@ class Durable(AbstractCapability[Any]):
         # Nested in the request, so that forgetting a response also forgets the results of its tools.
         request = self._request or f"request-{ctx.run_step}"
         part = f"{request}/{call.tool_name}-{digest(call.tool_call_id, call.args)}"
-        kind, result, spent, enqueued = await self._remember(part, use)
-        if not used:
+        kind, result, spent, enqueued = await self._remember(part, call_tool)
+        if not was_called:
             metering.restore(ctx.usage, spent)
             for messages, priority, placement in enqueued:
                 content = ModelMessagesTypeAdapter.validate_json(messages)
@@ -190,35 +190,35 @@ def _enqueued(ctx: RunContext[Any], call: ToolCallPart) -> list[list[Any]]:
     ]
 
 
-def _question(request: ModelRequestContext) -> str:
+def _request_digest(request: ModelRequestContext) -> str:
     """Return the digest of a model request."""
-    asked = request.model_request_parameters
-    tools = [*asked.function_tools, *asked.output_tools]
+    parameters = request.model_request_parameters
+    tools = [*parameters.function_tools, *parameters.output_tools]
     return digest(
         request.model.system,
         request.model.model_name,
         request.model.settings,
         request.model_settings,
         conversation(request.messages),
-        [part.content for part in asked.instruction_parts or ()],
+        [part.content for part in parameters.instruction_parts or ()],
         {tool.name: (tool.description, tool.parameters_json_schema) for tool in tools},
-        asked.native_tools,
-        asked.output_mode,
-        asked.output_object,
+        parameters.native_tools,
+        parameters.output_mode,
+        parameters.output_object,
     )
 
 
 @contextmanager
-def _named(around: ActivityContext, agent: str, question: str) -> Iterator[None]:
+def _named(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[None]:
     """Prefix the parts that an agent's hooks remember in one run. A second run with a name uses ``name#2``."""
-    memory, full = around.memory, around.inside(f"{agent}-{question}").part
+    memory, full = outer.memory, outer.inside(f"{agent}-{input_digest}").part
     if full in memory.under_way:
         raise UsageError(
             f"two runs of agent {agent!r} with the same prompt and deps go on at once, and the next "
             "attempt could not tell them apart: put each into a part, `remember(f'city-{city}', ask, city)`"
         )
     memory.under_way.add(full)
-    token = attempt_context.set(replace(around, part=memory.claim_next(full)))
+    token = attempt_context.set(replace(outer, part=memory.claim_next(full)))
     try:
         yield
     finally:

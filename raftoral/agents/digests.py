@@ -67,9 +67,8 @@ class _Reader:
         if id(value) not in self._seen:
             self._seen[id(value)] = value, b"cycle"
             digest = blake2b(type(value).__name__.encode() + b"\0", digest_size=16)
-            with suppress(
-                Exception
-            ):  # An object that cannot be read is identified by its class alone.
+            # An object that cannot be read is identified by its class alone.
+            with suppress(Exception):
                 digest.update(self._contents(value))
             self._seen[id(value)] = value, digest.digest()
         return self._seen[id(value)][1]

@@ -51,23 +51,23 @@ def measured(usage: Any) -> Iterator[Counts]:
 
 def stored(spent: Counts, *without: Any) -> dict[str, int | str]:
     """Return the counters in stored form, after subtracting the usages in ``without``."""
-    left = dict(spent)
+    remaining = dict(spent)
     for usage in without:
         for name, number in counts(usage).items():
-            left[name] = left.get(name, 0) - number
-    return {name: n if isinstance(n, int) else str(n) for name, n in left.items() if n > 0}
+            remaining[name] = remaining.get(name, 0) - number
+    return {name: n if isinstance(n, int) else str(n) for name, n in remaining.items() if n > 0}
 
 
 def restore(usage: Any, spent: Mapping[str, int | str]) -> None:
     """Add stored counters to ``usage``."""
-    more = _plain(type(usage))()
+    increment = _plain(type(usage))()
     for name, text in spent.items():
         number = text if isinstance(text, int) else (Decimal if name == "cost" else float)(text)
         if name.startswith(_DETAIL):
-            more.details[name.removeprefix(_DETAIL)] = number
+            increment.details[name.removeprefix(_DETAIL)] = number
         else:
-            setattr(more, name, number)
-    usage.incr(more)
+            setattr(increment, name, number)
+    usage.incr(increment)
 
 
 def _report(usage: object, name: str, increment: Any) -> None:
@@ -87,11 +87,11 @@ def _reporting(plain: Any) -> type:
             _report(self, name, value - (getattr(self, name, None) or 0))
         plain.__setattr__(self, name, value)
 
-    def incr(self: Any, more: Any) -> None:
-        for name, number in counts(more).items():
+    def incr(self: Any, increment: Any) -> None:
+        for name, number in counts(increment).items():
             if name.startswith(_DETAIL):
                 _report(self, name, number)
-        plain.incr(self, more)
+        plain.incr(self, increment)
 
     def copy(self: Any, _memo: object = None) -> Any:
         new = plain.__new__(plain)

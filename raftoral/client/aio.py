@@ -43,8 +43,10 @@ class AiohttpWire:
         session, base, _ = self._sessions[to]
         # aiohttp has no timeout for writing.
         is_large = len(request.body or b"") > _BUFFERED_BYTES
-        with _translated():
-            async with asyncio.timeout(request.timeout + request.silence if is_large else None):
+        with _map_errors():
+            async with asyncio.timeout(
+                request.timeout + request.read_timeout if is_large else None
+            ):
                 response = await session.request(
                     request.method,
                     URL(str(base).rstrip("/") + request.target, encoded=True),
@@ -52,7 +54,7 @@ class AiohttpWire:
                     data=request.body,
                     allow_redirects=False,
                     timeout=aiohttp.ClientTimeout(
-                        connect=request.timeout, sock_read=request.silence
+                        connect=request.timeout, sock_read=request.read_timeout
                     ),
                 )
         return _Response(response)
@@ -75,15 +77,15 @@ class _Response:
         self.media_type = response.headers.get("content-type", "")
 
     async def read(self) -> bytes:
-        with _translated():
+        with _map_errors():
             return await self._response.read()
 
-    async def parts(self) -> AsyncIterator[bytes]:
-        with _translated():
-            async for part in self._response.content.iter_any():
-                yield part
+    async def chunks(self) -> AsyncIterator[bytes]:
+        with _map_errors():
+            async for chunk in self._response.content.iter_any():
+                yield chunk
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         self._response.release()
 
 
@@ -119,7 +121,7 @@ async def _closing(session: aiohttp.ClientSession) -> AsyncGenerator[None]:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _map_errors() -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:

@@ -58,13 +58,13 @@ class _Remote(Calls):
 
     async def _result(self, op: runs.Start, timeout: float | None) -> Any:
         """Start a run and wait for it in one request. A long run, or a node of release 0.3, needs further requests."""
-        began, op = time.monotonic(), op.with_ids(self._unique)
+        started_at, op = time.monotonic(), op.with_ids(self._unique)
         wait_ms = math.ceil(1000 * min(seconds(timeout), FIRST_WAIT_S))
         view = await self._transport.response(op.replace(result_ms=wait_ms), wait_ms / 1000)
         # Any other state may come from a stale replica, if the node did not wait.
         if view.status != "completed" or view.reason:
-            left = None if timeout is None else timeout - (time.monotonic() - began)
-            view = await self.wait(view.id, left, or_parked=True)
+            remaining = None if timeout is None else timeout - (time.monotonic() - started_at)
+            view = await self.wait(view.id, remaining, or_parked=True)
         return result_in(view, result_kind(op.code), timeout)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
@@ -102,7 +102,7 @@ class AsyncClient(_Remote):
     ) -> None:
         from raftoral.client.aio import AiohttpWire  # Imported late: the CLI does not need it.
 
-        nodes = _secured(_addresses(url), tls)
+        nodes = _with_tls(_addresses(url), tls)
         wire = AiohttpWire() if transport is None else TransportWire(transport)
         super().__init__(Connection(nodes, wire, timeout, patience, _token(token)))
 
@@ -147,7 +147,7 @@ class Client(BlockingCalls):
         tls: str | Path | None = None,
         transport: httpx.BaseTransport | None = None,
     ) -> None:
-        nodes = _secured(_addresses(url), tls)
+        nodes = _with_tls(_addresses(url), tls)
         wire = BlockingWire(nodes, transport)
         self.node = _Remote(Connection(nodes, wire, timeout, patience, _token(token)))
 
@@ -208,14 +208,14 @@ def follow_json(client: Client, run_id: str) -> Iterator[dict[str, Any]]:
     return each(HttpTransport(client.node.http).bodies_of(runs.Follow(run_id), exact=False))
 
 
-def _token(given: str | None) -> str:
-    token = (os.environ.get("RAFTORAL_TOKEN", "") if given is None else given).strip()
+def _token(explicit: str | None) -> str:
+    token = (os.environ.get("RAFTORAL_TOKEN", "") if explicit is None else explicit).strip()
     if not (token.isascii() and token.isprintable()):
         raise UsageError("the token has characters that no token has; copy it again")
     return token
 
 
-def _secured(nodes: list[Address], folder: str | Path | None) -> list[Address]:
+def _with_tls(nodes: list[Address], folder: str | Path | None) -> list[Address]:
     if not (folder := folder or os.environ.get("RAFTORAL_CLIENT_TLS")):
         return nodes
     from raftoral.security.tls import client_context

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from raftoral.client.wire import Address, Response, Wire
 
 _PAUSE_SECONDS: Final = 0.2
-_SILENCE_SECONDS: Final = 45.0
+_STREAM_TIMEOUT_SECONDS: Final = 45.0
 """The read timeout of a stream: three times the interval of a node's keep-alive messages."""
-_SERVED_SECONDS: Final = 1.0
+_HEALTHY_STREAM_SECONDS: Final = 1.0
 """A stream that lasted this long was working, so its failure starts a new retry period."""
 _BODY_BYTES_MAX: Final = 1024 * 1024
 _GATEWAY_STATUSES: Final = (502, 503, 504)
@@ -70,15 +70,15 @@ class Connection:
         self._timeout = timeout
         self.patience = patience
         """How many seconds to keep retrying a request while no node is available."""
-        self._at = 0
+        self._current = 0
         """The index of the current node. It changes only when that node fails."""
-        self._has_answered = False
+        self._has_responded = False
         """Whether any node has ever responded, which makes it worth waiting for one."""
 
     @property
     def url(self) -> str:
         """The URL of the current node."""
-        return self._nodes[self._at].url
+        return self._nodes[self._current].url
 
     async def close(self) -> None:
         """Close the connections."""
@@ -101,20 +101,20 @@ class Connection:
         ``extra_s`` is added to the read timeout. Without ``exact``, the response is plain JSON.
         """
         data = None if body is None else pack_message(body, _BODY_BYTES_MAX)
-        silence = self._timeout + extra_s
-        tries, is_plain = _Tries(self.patience), False
+        read_timeout = self._timeout + extra_s
+        retries, is_plain = _Retries(self.patience), False
         while True:
-            node = self._nodes[self._at]
+            node = self._nodes[self._current]
             try:
                 response = await self._exchange(
-                    node, method, path, query, data, silence, headers, exact=exact
+                    node, method, path, query, data, read_timeout, headers, exact=exact
                 )
                 try:
-                    return await self._answer_of(node, response)
+                    return await self._read_body(node, response)
                 finally:
-                    await response.end()
+                    await response.close()
             except Unavailable as error:
-                await self._go_on(node, error, tries)
+                await self._fail_over(node, error, retries)
             except InvalidInput as error:
                 if NO_TAGS not in str(error) or data is None or not is_tagged(data) or is_plain:
                     raise
@@ -128,66 +128,68 @@ class Connection:
         path: str,
         query: dict[str, Any] | None,
         body: bytes | None,
-        silence: float,
-        more: Mapping[str, str] | None = None,
+        read_timeout: float,
+        extra_headers: Mapping[str, str] | None = None,
         *,
         exact: bool = True,
     ) -> Response:
-        headers = ({"accept": MEDIA_TYPE, TAGS_HEADER: "1"} if exact else {}) | dict(more or {})
+        headers = ({"accept": MEDIA_TYPE, TAGS_HEADER: "1"} if exact else {}) | dict(
+            extra_headers or {}
+        )
         if body is not None:
             headers["content-type"] = MEDIA_TYPE
         if self._token and node.path is None:
             headers["authorization"] = f"Bearer {self._token}"
         target = f"{path}?{urlencode(query)}" if query else path
-        request = Request(method, target, headers, body, self._timeout, silence)
+        request = Request(method, target, headers, body, self._timeout, read_timeout)
         try:
             response = await self._wire.send(node, request)
         except WireError as error:
-            if error.kind == "broken" and silence > self._timeout:
-                self._has_answered = True  # A node was running, and stopped during a long poll.
-            raise _problem(node, error) from None
+            if error.kind == "broken" and read_timeout > self._timeout:
+                self._has_responded = True  # A node was running, and stopped during a long poll.
+            raise _unavailable(node, error) from None
         if response.status not in _GATEWAY_STATUSES:
-            self._has_answered = True
+            self._has_responded = True
         return response
 
-    async def _answer_of(self, node: Address, response: Response) -> dict[str, Any]:
+    async def _read_body(self, node: Address, response: Response) -> dict[str, Any]:
         try:
             data = await response.read()
             exact = response.media_type == MEDIA_TYPE
             # Nodes write decimals as strings, so a number with a decimal point is a float.
-            answer = unpack_message(data) if exact else json.loads(data)
+            body = unpack_message(data) if exact else json.loads(data)
         except WireError as error:
-            raise _problem(node, error) from None
+            raise _unavailable(node, error) from None
         except (ValueError, RecursionError, CorruptionError):
-            answer = None
-        if isinstance(answer, dict):
+            body = None
+        if isinstance(body, dict):
             if _is_success(response):
-                return cast("dict[str, Any]", answer)
-            failure = answer.get("error")
+                return cast("dict[str, Any]", body)
+            failure = body.get("error")
             # Some gateways have an `error` object too, with a numeric code or none.
             if isinstance(failure, dict) and isinstance(failure.get("code"), str):
                 raised = error_of(failure)
                 if type(raised) is not RaftoralError or response.status not in _GATEWAY_STATUSES:
-                    self._has_answered = True
+                    self._has_responded = True
                     raise raised
-        raise _foreign(node, response.status)
+        raise _non_node_error(node, response.status)
 
-    async def _go_on(self, node: Address, error: Unavailable, tries: _Tries) -> None:
+    async def _fail_over(self, node: Address, error: Unavailable, retries: _Retries) -> None:
         """Switch to the next node before a retry. Raises ``error`` if retrying cannot help.
 
         The retry is delayed unless the node was unreachable and others remain to be tried. If no node has ever
         responded, each is tried only once: the URL is wrong, or no node was started.
         """
-        if self._nodes[self._at] is node:  # Another thread or task may have switched already.
-            self._at = (self._at + 1) % len(self._nodes)
+        if self._nodes[self._current] is node:  # Another thread or task may have switched already.
+            self._current = (self._current + 1) % len(self._nodes)
         if isinstance(error, NotThere):
-            tries.silent += 1
-            if tries.silent % len(self._nodes):
+            retries.unreachable += 1
+            if retries.unreachable % len(self._nodes):
                 return
             error = Unavailable(str(error))
-            if not self._has_answered:
+            if not self._has_responded:
                 raise error from None
-        if time.monotonic() + _PAUSE_SECONDS > tries.end:
+        if time.monotonic() + _PAUSE_SECONDS > retries.deadline:
             raise error from None
         await self._wire.sleep(_PAUSE_SECONDS)
 
@@ -201,19 +203,19 @@ class Connection:
         an id.
         """
         resume: dict[str, str] = {}
-        tries = _Tries(self.patience)
+        retries = _Retries(self.patience)
         while True:
-            node, begun, response = self._nodes[self._at], time.monotonic(), None
+            node, started_at, response = self._nodes[self._current], time.monotonic(), None
             failure = Unavailable(
                 f"the node at {node.url} closed the connection in the middle of its answer"
             )
             try:
                 response = await self._exchange(
-                    node, "GET", path, query, None, _SILENCE_SECONDS, resume, exact=exact
+                    node, "GET", path, query, None, _STREAM_TIMEOUT_SECONDS, resume, exact=exact
                 )
                 if not _is_success(response):
-                    await self._answer_of(node, response)
-                async for event in _parsed(_lines(response.parts())):
+                    await self._read_body(node, response)
+                async for event in _parse_events(_lines(response.chunks())):
                     if event.name == "end":
                         return
                     if event.name == "error":
@@ -227,36 +229,36 @@ class Connection:
                 failure = error
             finally:
                 if response is not None:
-                    await response.end()
-            if time.monotonic() - begun > _SERVED_SECONDS:
-                tries = _Tries(self.patience)
-            await self._go_on(node, failure, tries)
+                    await response.close()
+            if time.monotonic() - started_at > _HEALTHY_STREAM_SECONDS:
+                retries = _Retries(self.patience)
+            await self._fail_over(node, failure, retries)
 
     async def download(self, path: str) -> AsyncGenerator[bytes]:
         """Yield the bytes of the backup that a POST returns. Raises `Unavailable` if it is truncated."""
         from raftoral.storage.backup import END_BYTES, is_end
 
-        node, tail = self._nodes[self._at], b""
-        response = await self._exchange(node, "POST", path, None, pack({}), _SILENCE_SECONDS)
+        node, tail = self._nodes[self._current], b""
+        response = await self._exchange(node, "POST", path, None, pack({}), _STREAM_TIMEOUT_SECONDS)
         try:
             if not _is_success(response):
-                await self._answer_of(node, response)
-            async for part in response.parts():
-                tail = (tail + part[-END_BYTES:])[-END_BYTES:]
-                yield part
+                await self._read_body(node, response)
+            async for chunk in response.chunks():
+                tail = (tail + chunk[-END_BYTES:])[-END_BYTES:]
+                yield chunk
             if not is_end(tail):  # A proxy that uses HTTP/1.0 upstream cannot detect truncation.
                 raise Unavailable(f"the node at {node.url} broke off before the end of the backup")
         except WireError as error:
-            raise _problem(node, error) from None
+            raise _unavailable(node, error) from None
         finally:
-            await response.end()
+            await response.close()
 
 
 class NotThere(Unavailable):
     """The node is unreachable, so the next one is tried immediately."""
 
 
-class _Tries:
+class _Retries:
     """The retry state of one request: the number of tries that reached no node, and the deadline.
 
     The deadline counts from the first failure, because a request may legitimately take long before that, for
@@ -264,15 +266,15 @@ class _Tries:
     """
 
     def __init__(self, patience: float) -> None:
-        self.silent = 0
+        self.unreachable = 0
         self._patience = patience
-        self._end: float | None = None
+        self._deadline: float | None = None
 
     @property
-    def end(self) -> float:
-        if self._end is None:
-            self._end = time.monotonic() + self._patience
-        return self._end
+    def deadline(self) -> float:
+        if self._deadline is None:
+            self._deadline = time.monotonic() + self._patience
+        return self._deadline
 
 
 def _is_success(response: Response) -> bool:
@@ -288,7 +290,7 @@ def _is_tls(error: BaseException | None) -> bool:
     return error is not None
 
 
-def _problem(node: Address, error: WireError) -> Unavailable:
+def _unavailable(node: Address, error: WireError) -> Unavailable:
     match error.kind:
         case "connect" if _is_tls(error):
             return NotThere(
@@ -308,39 +310,41 @@ def _problem(node: Address, error: WireError) -> Unavailable:
             return Unavailable(f"the node at {node.url} broke off: {error}")
 
 
-def _foreign(node: Address, status: int) -> RaftoralError:
+def _non_node_error(node: Address, status: int) -> RaftoralError:
     """Return the error for a response from a proxy or another server that is not a node."""
-    said = " ".join([f"HTTP {status}", *(each.phrase for each in HTTPStatus if each == status)])
+    status_line = " ".join(
+        [f"HTTP {status}", *(each.phrase for each in HTTPStatus if each == status)]
+    )
     if status in _GATEWAY_STATUSES:
-        return NotThere(f"the proxy at {node.url} cannot reach a node ({said})")
+        return NotThere(f"the proxy at {node.url} cannot reach a node ({status_line})")
     if status == HTTPStatus.TOO_MANY_REQUESTS:
-        return Unavailable(f"the proxy at {node.url} limits the request rate ({said})")
+        return Unavailable(f"the proxy at {node.url} limits the request rate ({status_line})")
     if status in (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.REQUEST_URI_TOO_LONG):
         return LimitExceeded(
-            f"the request is too large for the proxy at {node.url} ({said}); raise its limit"
+            f"the request is too large for the proxy at {node.url} ({status_line}); raise its limit"
         )
-    return UsageError(f"the server at {node.url} is not a Raftoral node ({said})")
+    return UsageError(f"the server at {node.url} is not a Raftoral node ({status_line})")
 
 
-async def _lines(parts: AsyncIterator[bytes]) -> AsyncIterator[str]:
+async def _lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[str]:
     """Yield the complete lines of an event stream.
 
     Only CR, LF and CRLF end a line, as in `bytes.splitlines`. `str.splitlines`, and httpx with it, also
     splits at U+2028 and others, which JSON strings may contain.
     """
     pending, after_cr = bytearray(), False
-    async for part in parts:
-        if not part:
+    async for chunk in chunks:
+        if not chunk:
             continue
-        for piece in (part.removeprefix(b"\n") if after_cr else part).splitlines(keepends=True):
+        for piece in (chunk.removeprefix(b"\n") if after_cr else chunk).splitlines(keepends=True):
             pending += piece
             if piece.endswith((b"\r", b"\n")):
                 yield pending.rstrip(b"\r\n").decode(errors="replace")
                 pending.clear()
-        after_cr = part.endswith(b"\r")
+        after_cr = chunk.endswith(b"\r")
 
 
-async def _parsed(lines: AsyncIterator[str]) -> AsyncIterator[Event]:
+async def _parse_events(lines: AsyncIterator[str]) -> AsyncIterator[Event]:
     fields: dict[str, str] = {}
     async for line in lines:
         if line:

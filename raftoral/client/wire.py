@@ -58,7 +58,7 @@ def address_of(url: str) -> Address:
 class Request(NamedTuple):
     """An HTTP request. ``target`` is the encoded path and query.
 
-    ``timeout`` is the connect timeout and ``silence`` the read timeout, both in seconds.
+    ``timeout`` is the connect timeout and ``read_timeout`` the read timeout, both in seconds.
     """
 
     method: str
@@ -66,7 +66,7 @@ class Request(NamedTuple):
     headers: dict[str, str]
     body: bytes | None
     timeout: float
-    silence: float
+    read_timeout: float
 
 
 class WireError(Exception):
@@ -87,11 +87,11 @@ class Response(Protocol):
         """Read and return the whole body."""
         ...
 
-    def parts(self) -> AsyncIterator[bytes]:
+    def chunks(self) -> AsyncIterator[bytes]:
         """Yield the body in chunks as they arrive."""
         ...
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         """Close the response."""
         ...
 
@@ -120,7 +120,7 @@ class BlockingWire:
         self._http = {to: transport or _transport(to) for to in nodes}
 
     async def send(self, to: Address, request: Request) -> Response:
-        with _translated():
+        with _map_errors():
             return _BlockingResponse(self._http[to].handle_request(_for_httpx(to, request)))
 
     async def sleep(self, seconds: float) -> None:
@@ -138,15 +138,15 @@ class _BlockingResponse:
         self.media_type: str = response.headers.get("content-type", "")
 
     async def read(self) -> bytes:
-        with _translated():
+        with _map_errors():
             return self._response.read()
 
-    async def parts(self) -> AsyncIterator[bytes]:
-        with _translated():
-            for part in self._response.iter_bytes():
-                yield part
+    async def chunks(self) -> AsyncIterator[bytes]:
+        with _map_errors():
+            for chunk in self._response.iter_bytes():
+                yield chunk
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         self._response.close()
 
 
@@ -157,7 +157,7 @@ class TransportWire:
         self._http = transport
 
     async def send(self, to: Address, request: Request) -> Response:
-        with _translated():
+        with _map_errors():
             return _AsyncResponse(await self._http.handle_async_request(_for_httpx(to, request)))
 
     async def sleep(self, seconds: float) -> None:
@@ -171,15 +171,15 @@ class TransportWire:
 
 class _AsyncResponse(_BlockingResponse):
     async def read(self) -> bytes:
-        with _translated():
+        with _map_errors():
             return await self._response.aread()
 
-    async def parts(self) -> AsyncIterator[bytes]:
-        with _translated():
-            async for part in self._response.aiter_bytes():
-                yield part
+    async def chunks(self) -> AsyncIterator[bytes]:
+        with _map_errors():
+            async for chunk in self._response.aiter_bytes():
+                yield chunk
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         await self._response.aclose()
 
 
@@ -191,7 +191,7 @@ def _transport(to: Address) -> httpx.HTTPTransport:
 
 
 def _for_httpx(to: Address, request: Request) -> httpx.Request:
-    timeouts = httpx.Timeout(request.timeout, read=request.silence)
+    timeouts = httpx.Timeout(request.timeout, read=request.read_timeout)
     return httpx.Request(
         request.method,
         to.base + request.target,
@@ -202,7 +202,7 @@ def _for_httpx(to: Address, request: Request) -> httpx.Request:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _map_errors() -> Iterator[None]:
     try:
         yield
     except httpx.ConnectError as error:
@@ -226,13 +226,13 @@ def finished(work: Coroutine[Any, Any, T]) -> T:
 def each(items: AsyncGenerator[T]) -> Iterator[T]:
     """Iterate over an async generator without an event loop. It may only await a `BlockingWire`."""
 
-    async def following() -> T:
+    async def next_item() -> T:
         return await anext(items)
 
     try:
         while True:
             try:
-                yield finished(following())
+                yield finished(next_item())
             except StopAsyncIteration:
                 return
     finally:

@@ -26,7 +26,7 @@ __all__ = [
     "with_lifespan",
 ]
 
-_HOMES: Final = {
+_MODULES: Final = {
     "Start": "starts",
     "node": "nodes",
     "purge": "transactions",
@@ -41,6 +41,6 @@ def __getattr__(name: str) -> Any:
     """Import a public name on first use. ``registry`` holds the workflows and activities of all installed apps."""
     if name == "registry":
         return import_module("raftoral.django.project").registry()
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -48,7 +48,7 @@ class ProjectNode(BlockingNode):
 
     def __init__(self) -> None:
         self._configuring = threading.RLock()
-        self._serves = False
+        self._is_server = False
 
     def __getattr__(self, name: str) -> Any:
         """Finish initialization when an attribute is first accessed."""
@@ -64,18 +64,20 @@ class ProjectNode(BlockingNode):
     def start(self, workflow: Any = None, /, *args: Any, **options: Any) -> Any:
         """Make this process a server or, if a workflow is given, start a run. See `Node.start`."""
         if workflow is None:
-            return super().start() if self._serves else self._become_server()
+            return super().start() if self._is_server else self._become_server()
         if recording.current() is None:
             return super().start(workflow, *args, **options)
-        own = {key: options.pop(key, None) for key in ("id", "version", "policy", "request")}
-        return self.start_run(workflow, as_input(args, options), **own)
+        start_options = {
+            key: options.pop(key, None) for key in ("id", "version", "policy", "request")
+        }
+        return self.start_run(workflow, as_input(args, options), **start_options)
 
     def _become_server(self) -> Self:
         self.stop()
         self.node.role = project.configured().get("role")
         if self.node.config.data is None:
             log.warning('RAFTORAL has no "data" folder, so runs are lost when this process ends')
-        self._serves = True
+        self._is_server = True
         try:
             return super().start()
         except BaseException:
@@ -85,7 +87,7 @@ class ProjectNode(BlockingNode):
     def stop(self) -> None:
         """Stop the node. Afterwards this process acts as a client."""
         super().stop()
-        self.node.role, self._serves, self._deferred = "client", False, True
+        self.node.role, self._is_server, self._deferred = "client", False, True
 
     def start_run(self, workflow: Any, input: Any = None, **options: Any) -> BlockingRun[Any]:
         """Start a run; see `Node.start_run`. Inside `record_starts`, the start is only recorded."""
@@ -96,7 +98,7 @@ class ProjectNode(BlockingNode):
         return BlockingRun(self, Run(self.node, start.id))
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
-        if not self._serves and self.node.config.data is None:
+        if not self._is_server and self.node.config.data is None:
             work.close()
             raise Unavailable(
                 'this process has not called `node.start()`, and RAFTORAL has no "data" folder through which it '

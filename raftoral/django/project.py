@@ -24,16 +24,18 @@ def configured() -> dict[str, Any]:
     """Return the ``RAFTORAL`` setting with lowercase keys. Raises `ImproperlyConfigured` for an unknown key."""
     from raftoral.runtime.node import Node
 
-    given = getattr(settings, "RAFTORAL", {})
-    if not isinstance(given, Mapping):
+    setting = getattr(settings, "RAFTORAL", {})
+    if not isinstance(setting, Mapping):
         raise ImproperlyConfigured(
-            f'RAFTORAL is a dict such as {{"data": BASE_DIR / "data"}}, not {type(given).__name__}'
+            f'RAFTORAL is a dict such as {{"data": BASE_DIR / "data"}}, not {type(setting).__name__}'
         )
     known = [name for name in inspect.signature(Node).parameters if name != "registry"]
-    options = {str(key).lower(): value for key, value in given.items()}
+    options = {str(key).lower(): value for key, value in setting.items()}
     for key in options.keys() - known:
-        close = "".join(f"; did you mean {each!r}?" for each in get_close_matches(key, known, 1))
-        raise ImproperlyConfigured(f"RAFTORAL has the unknown key {key!r}{close}")
+        suggestion = "".join(
+            f"; did you mean {each!r}?" for each in get_close_matches(key, known, 1)
+        )
+        raise ImproperlyConfigured(f"RAFTORAL has the unknown key {key!r}{suggestion}")
     return options
 
 
@@ -61,7 +63,7 @@ def registry() -> Registry:
         workflows=of(Workflow),
         activities=of(Activity),
         queues=of(Queue),
-        interceptors=[each for one in of(Registry) for each in one.interceptors],
+        interceptors=[each for other in of(Registry) for each in other.interceptors],
     )
 
 

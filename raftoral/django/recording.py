@@ -66,5 +66,7 @@ def registered(name: object, version: int | None) -> Workflow[Any, Any] | None:
     if not isinstance(name, str):
         raise UsageError(f"{name!r:.60} is neither a workflow nor the name of one")
     known = project.registry().workflows
-    versions = [each for called, each in known if called == name and version in (None, each)]
+    versions = [
+        each for known_name, each in known if known_name == name and version in (None, each)
+    ]
     return known[name, max(versions)] if versions else None

@@ -36,12 +36,12 @@ def start_on_commit(
     if (recorded := recording.current()) is not None:
         _record(recorded, start, using)
         return start.id
-    given = deepcopy(input)
+    input_copy = deepcopy(input)
 
     def start_run() -> None:
         from raftoral.django.nodes import node
 
-        node.start_run(workflow, given, id=start.id)
+        node.start_run(workflow, input_copy, id=start.id)
 
     transaction.on_commit(start_run, using)
     return start.id
@@ -76,5 +76,7 @@ def record_starts() -> Iterator[list[Start]]:
         yield recorded.starts
     finally:
         recording.active.pop()
-        gone = {id(start) for start, is_rolled_back in recorded.rolled_back if is_rolled_back()}
-        recorded.starts[:] = [start for start in recorded.starts if id(start) not in gone]
+        rolled_back = {
+            id(start) for start, is_rolled_back in recorded.rolled_back if is_rolled_back()
+        }
+        recorded.starts[:] = [start for start in recorded.starts if id(start) not in rolled_back]

@@ -52,7 +52,7 @@ def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> 
 
         def call(_handle: None) -> Any:
             # A function that joins an outer transaction uses a savepoint, as with `atomic`.
-            with nullcontext() if database.began else transaction.atomic(using):
+            with nullcontext() if database.is_outermost else transaction.atomic(using):
                 return body(*args, **kwargs)
 
         return transactions.run_once(database, function, call)
@@ -70,10 +70,10 @@ def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
     """
     from raftoral.django.nodes import node
 
-    def ask(method: str, run_id: str) -> Any:
+    def call_node(method: str, run_id: str) -> Any:
         return getattr(node, method)(run_id)
 
-    return transactions.purge(_Database(using), ask, older_than)
+    return transactions.purge(_Database(using), call_node, older_than)
 
 
 class _Database:
@@ -81,7 +81,7 @@ class _Database:
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
-        self.began = False
+        self.is_outermost = False
 
     @property
     def identity(self) -> Hashable:
@@ -94,7 +94,7 @@ class _Database:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        self.began = True
+        self.is_outermost = True
         in_step = attempt_context.get(None) is not None
         with self._slot() if in_step else nullcontext(), transaction.atomic(self._alias):
             yield
@@ -106,10 +106,12 @@ class _Database:
         """
         connection = connections[self._alias]
         default = 1 if connection.vendor == "sqlite" else TRANSACTIONS_MAX
-        most = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
-        if not isinstance(most, int) or most < 1:
-            raise UsageError(f"RAFTORAL_TRANSACTIONS is a whole number from 1 on, not {most!r:.40}")
-        return _slots.setdefault(self._alias, threading.Semaphore(most))
+        limit = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
+        if not isinstance(limit, int) or limit < 1:
+            raise UsageError(
+                f"RAFTORAL_TRANSACTIONS is a whole number from 1 on, not {limit!r:.40}"
+            )
+        return _slots.setdefault(self._alias, threading.Semaphore(limit))
 
     def insert(self, row: Row) -> None:
         results = self._results

@@ -74,13 +74,13 @@ SETTLE_BYTES_MAX: Final = 384 * 1024
 EVENT_FRAME_BYTES: Final = 5
 """The framing overhead of each event."""
 
-BEAT: Final = "\n"
+HEARTBEAT_SUFFIX: Final = "\n"
 """Suffix that marks a step's heartbeat key. Paths cannot contain it."""
 
-PART: Final = "\0"
+PART_SEPARATOR: Final = "\0"
 """Separates a step's path from the name of one of its parts. Neither can contain it."""
 
-KEPT: Final = (ActivityEnded, AttemptFailed, HeartbeatNoted, Remembered)
+ATTEMPT_EVENTS: Final = (ActivityEnded, AttemptFailed, HeartbeatNoted, Remembered)
 """Events that record the work of an attempt. They are proposed again if their settlement is rejected."""
 
 PARTS_EVENTS_MAX: Final = HISTORY_EVENTS_MAX * 9 // 10
@@ -90,14 +90,14 @@ PARTS_BYTES_MAX: Final = HISTORY_BYTES_MAX * 9 // 10
 RETRY_MS: Final = 50
 """The delay before a rejected settlement is rebuilt."""
 
-UNAWARE_MS: Final = 900
+TAKEOVER_LAG_MS: Final = 900
 """How long a replaced owner may still start attempts because it has not yet applied the takeover.
 
 After a retry delay, an owner starts no attempt until it has applied an entry whose timestamp is at most this long
 before the end of the delay.
 """
 
-TRY_AGAIN: Final = frozenset(
+RETRYABLE_CODES: Final = frozenset(
     {
         "early",
         "stale",
@@ -227,14 +227,14 @@ class StepRefused:
 
 
 @dataclass(frozen=True, slots=True)
-class AttemptCut:
+class AttemptInterrupted:
     """This node had to stop the running attempt at ``path``, because its permit may have expired."""
 
     path: str
 
 
 @dataclass(frozen=True, slots=True)
-class QueueAnswered:
+class PermitChanged:
     """The next attempt at ``path`` was granted its permit (``held``), or lost its place in the queue."""
 
     path: str
@@ -286,8 +286,8 @@ Input: TypeAlias = (
     | PartDone
     | AttemptHeld
     | StepRefused
-    | AttemptCut
-    | QueueAnswered
+    | AttemptInterrupted
+    | PermitChanged
     | TimeReached
     | MailArrived
     | SettlementRefused
@@ -338,29 +338,29 @@ class RunOwner:
 
     __slots__ = (
         "_answers",
-        "_around",
         "_attempts",
         "_caught_up",
         "_claimed",
+        "_env",
         "_events_max",
-        "_flight",
+        "_in_flight",
         "_losses",
+        "_marked",
         "_me",
-        "_parking",
         "_parts",
         "_permits",
+        "_proposed_park",
         "_refusal",
         "_takers",
         "_taking",
-        "_todo",
-        "_unable",
+        "_unrunnable",
         "_unsent",
         "chain",
+        "decrypted",
+        "ends_at_parts",
         "held",
-        "hurried",
         "leaving",
         "missing",
-        "opened",
         "replay",
         "run",
         "slow",
@@ -371,7 +371,7 @@ class RunOwner:
         self,
         me: NodeId,
         run: Run,
-        around: OwnerEnvironment,
+        env: OwnerEnvironment,
         *,
         events_max: int = 1_000_000,
         refusal: Callable[[ComputeWait], str] = lambda _wait: "",
@@ -383,7 +383,7 @@ class RunOwner:
         self._refusal = refusal
         self.run = run
         self.replay: Replay | None = None
-        self.opened: Decrypted | None = None
+        self.decrypted: Decrypted | None = None
         self.chain = b""
         """The digest of the events that have been fed to the replay."""
         self.stuck = ""
@@ -394,15 +394,15 @@ class RunOwner:
         """Whether a handover or a migration of the run has been proposed."""
         self.held = False
         """Whether new attempts are blocked because this node is leaving or stopping."""
-        self.hurried = False
+        self.ends_at_parts = False
         """Whether attempts may be interrupted soon, and should therefore end after their next part."""
         self._me = me
-        self._parking: str | None = None
+        self._proposed_park: str | None = None
         """The park reason that was proposed last, unless the proposal is known to have been rejected."""
-        self._around = around
+        self._env = env
         self._events_max = events_max
-        self._flight = InFlight()
-        self._todo: dict[str, None] = {}
+        self._in_flight = InFlight()
+        self._marked: dict[str, None] = {}
         """The paths whose waits need processing."""
         self._takers: dict[str, None] = {}
         """The paths that can take a message from a mailbox once no answer is in flight."""
@@ -413,14 +413,14 @@ class RunOwner:
         """The steps that have requested a permit from a queue, and whether each holds one."""
         self._claimed: dict[str, None] = {}
         """The steps whose attempt this owner has claimed but not yet started."""
-        self._unable: dict[str, str] = {}
+        self._unrunnable: dict[str, str] = {}
         """The steps that this process cannot run, each with the reason."""
         self._caught_up: str | None = None
         """The value of `Run.behind` that the last settlement reported as caught up."""
         self._losses: tuple[Millis, ...] | None = None
         """The times at which the run lost an owner. None until they are loaded."""
         self._answers: dict[str, bytes] = {}
-        """Uncommitted answers by path. A path with the suffix `BEAT` holds a heartbeat."""
+        """Uncommitted answers by path. A path with the suffix `HEARTBEAT_SUFFIX` holds a heartbeat."""
         self._unsent: dict[str, None] = {}
         """The paths of the answers that are not in flight, in order of arrival."""
         self._parts: dict[str, RaftoralError | None] = {}
@@ -430,70 +430,70 @@ class RunOwner:
         """Start following the run by feeding its stored history to ``replay``."""
         self.replay = replay
         self.chain = chained(b"", events)
-        beside = runs.beside(self._around.reader, self.run)
-        if self.opened is not None:
-            self.chain, beside = self.run.chain, [*map(self.opened.event, beside)]
-        replay.feed_all(self._around.paced([*events, *beside]))
+        beside = runs.beside(self._env.reader, self.run)
+        if self.decrypted is not None:
+            self.chain, beside = self.run.chain, [*map(self.decrypted.event, beside)]
+        replay.feed_all(self._env.paced([*events, *beside]))
 
     # -------------------------------------------------------------- inputs
-    def step(self, happened: Input) -> None:
+    def step(self, item: Input) -> None:
         """Process one input. Propagates the errors of `Replay.feed_all`."""
-        match happened:
+        match item:
             case Committed():
-                self._committed(happened)
+                self._committed(item)
             case AttemptEnded():
-                path = happened.path
+                path = item.path
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
                     self._permits.pop(path, None)
-                    self._answer(path, self._attempt_event(wait, happened))
+                    self._add_answer(path, self._attempt_event(wait, item))
             case HeartbeatReported(path, details):
                 if path in self._attempts:
-                    self._answer(path + BEAT, encode(HeartbeatNoted(path, details)))
+                    self._add_answer(path + HEARTBEAT_SUFFIX, encode(HeartbeatNoted(path, details)))
             case PartDone(path, part, value):
                 if path in self._attempts:
                     self._part_done(self._attempts[path], part, value)
             case AttemptHeld(path, begun):
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
-                    self._todo[path] = None
+                    self._marked[path] = None
                     if begun:
                         self._permits.pop(path, None)
                     elif wait.effect.options.once:
                         self._claimed[path] = None
             case StepRefused():
-                self._step_refused(happened)
-            case AttemptCut(path):
+                self._step_refused(item)
+            case AttemptInterrupted(path):
                 self._permits.pop(path, None)
                 wait = self._attempts.pop(path)
                 if wait.cancelling or wait.effect.options.once:
-                    self._todo[path] = None  # It ends without a result.
+                    self._marked[path] = None  # It ends without a result.
                 else:
-                    self._answer(path, encode(decisions.cut(wait, self.now())))
-            case QueueAnswered(path, held):
+                    self._add_answer(path, encode(decisions.interrupted(wait, self.now())))
+            case PermitChanged(path, held):
                 if path in self._permits:
-                    self._todo[path] = None
+                    self._marked[path] = None
                     if held:
                         self._permits[path] = True
                     else:
                         del self._permits[path]
             case TimeReached(path):
-                self._todo[path] = None
+                self._marked[path] = None
             case MailArrived(name):
-                self._look(
+                self._mark(
                     wait.path
                     for wait in (() if self.replay is None else self.replay.waits.values())
                     if isinstance(wait, SignalWait | UpdateWait) and wait.effect.name == name
                 )
             case SettlementRefused():
-                self._refused(happened)
+                self._refused(item)
             case Parked(run):
-                self.run, self._parking = run, None
+                self.run, self._proposed_park = run, None
             case OwnerChanged(run):
                 self.run = run
                 self._reset()
             case _:
-                assert_never(happened)
+                assert_never(item)
 
     def _step_refused(self, refusal: StepRefused) -> None:
         path = refusal.path
@@ -501,11 +501,11 @@ class RunOwner:
         if wait is None:
             return
         self._permits.pop(path, None)
-        self._unable[path] = refusal.reason
-        self._todo[path] = None
+        self._unrunnable[path] = refusal.reason
+        self._marked[path] = None
         if wait.effect.options.once and not refusal.ran:
             # Release the recorded claim, or the next owner would assume that the attempt ran.
-            self._answer(path, encode(decisions.not_made(wait, refusal.reason, self.now())))
+            self._add_answer(path, encode(decisions.not_started(wait, refusal.reason, self.now())))
 
     def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
         """Encode the event for a finished attempt, substituting a failure if the outcome cannot be stored."""
@@ -517,58 +517,62 @@ class RunOwner:
         try:
             floats = ended.typed or isinstance(outcome, BaseException)
             return encode(decisions.attempted(wait, outcome, self), floats=floats)
-        except (InvalidInput, LimitExceeded) as unfit:
-            smaller = decisions.unstorable(wait, outcome, unfit)
-            return encode(decisions.attempted(wait, smaller, self))
+        except (InvalidInput, LimitExceeded) as error:
+            failure = decisions.unstorable(wait, outcome, error)
+            return encode(decisions.attempted(wait, failure, self))
 
-    def look_at_all(self) -> None:
+    def mark_all(self) -> None:
         """Mark every wait of the run for processing."""
         self._losses = None
         if self.replay is not None:
-            self._look(self.replay.waits)
+            self._mark(self.replay.waits)
 
     def resubmit(self) -> None:
         """Rebuild the proposals in flight, because a snapshot has hidden their outcome."""
-        self._give_up()
-        self.look_at_all()
+        self._discard_in_flight()
+        self.mark_all()
 
-    def _look(self, paths: Iterable[str]) -> None:
-        self._todo.update(dict.fromkeys(paths))
+    def _mark(self, paths: Iterable[str]) -> None:
+        self._marked.update(dict.fromkeys(paths))
 
-    def _committed(self, told: Committed) -> None:
-        run = told.run
-        known = self.run
-        if (run.epoch, run.length, run.beside) <= (known.epoch, known.length, known.beside):
+    def _committed(self, committed: Committed) -> None:
+        run = committed.run
+        previous = self.run
+        if (run.epoch, run.length, run.beside) <= (
+            previous.epoch,
+            previous.length,
+            previous.beside,
+        ):
             return  # The replay was built from a state that already contained these events.
         if run.fault != self.run.fault:
-            self._parking = None
+            self._proposed_park = None
         self.run = run
-        if self.replay is None or self.replay.position != told.base:
+        if self.replay is None or self.replay.position != committed.base:
             return
-        self.replay.feed_all(self._around.paced(told.events))
+        self.replay.feed_all(self._env.paced(committed.events))
         self.chain = run.chain
-        for data in told.events:
-            ours, path = self._flight.landed(data)
+        for data in committed.events:
+            ours, path = self._in_flight.mark_committed(data)
             if path is not None:
                 if self._answers.get(path) == data:
-                    self._settled(path)
+                    self._answer_committed(path)
                 if path == self._taking:
                     self._taking = ""
             elif not ours:
                 # Events that this owner did not propose have displaced those in flight.
-                for at in [at for at, own in self._answers.items() if own == data]:
-                    self._settled(at)
-                self._give_up()
+                for key in [key for key, event in self._answers.items() if event == data]:
+                    self._answer_committed(key)
+                self._discard_in_flight()
 
-    def _settled(self, path: str) -> None:
+    def _answer_committed(self, path: str) -> None:
         """Remove an answer that has been committed."""
         del self._answers[path]
-        if PART in path:
+        if PART_SEPARATOR in path:
             self._parts[path] = None
 
     def _part_done(self, wait: ComputeWait, part: str, value: Value) -> None:
         """Queue the result of a part for settlement, unless the history would grow too long."""
-        key = f"{wait.path}{PART}{part}"
+        key = f"{wait.path}{PART_SEPARATOR}{part}"
         # An earlier attempt may have run the same part, and its result may have been settled just now.
         self._parts.pop(key, None)
         try:
@@ -579,7 +583,7 @@ class RunOwner:
             return
         refusal = self.no_room(len(event))
         if refusal is None:
-            self._answer(key, event)
+            self._add_answer(key, event)
         else:
             self._parts[key] = refusal
 
@@ -596,9 +600,9 @@ class RunOwner:
             "`restart with`)"
         )
 
-    def _give_up(self) -> None:
+    def _discard_in_flight(self) -> None:
         """Mark all events in flight for proposing again, with the answer that takes from a mailbox first."""
-        self._flight.give_up()
+        self._in_flight.discard()
         self._caught_up = None
         if self._taking not in self._answers:
             self._taking = ""
@@ -608,24 +612,24 @@ class RunOwner:
     def _refused(self, refusal: SettlementRefused) -> None:
         """Handle a rejected settlement, so that `ready` rebuilds it from the replay's current state."""
         settle = refusal.settle
-        if refusal.round != self._flight.round or self.replay is None:
+        if refusal.round != self._in_flight.round or self.replay is None:
             return
         if settle.epoch != self.run.epoch:
             return
-        if settle.events and not self._flight.holds(settle.events[-1]):
+        if settle.events and not self._in_flight.contains(settle.events[-1]):
             return  # An earlier proposal of the same events was committed.
-        self._give_up()
+        self._discard_in_flight()
         for path in list(self._unsent):
             # Keep the results of attempts, and decide everything else again.
-            if not isinstance(decode(self._answers[path]), KEPT):
-                self._forget(path)
-        if refusal.code not in TRY_AGAIN:
+            if not isinstance(decode(self._answers[path]), ATTEMPT_EVENTS):
+                self._discard_answer(path)
+        if refusal.code not in RETRYABLE_CODES:
             self.stuck = f"the group refuses to settle it: {refusal.why}"
 
-    def _forget(self, path: str) -> None:
+    def _discard_answer(self, path: str) -> None:
         """Discard an answer that is not in flight, and mark its wait for processing."""
         del self._unsent[path], self._answers[path]
-        self._todo[path] = None
+        self._marked[path] = None
         if path == self._taking:
             self._taking = ""
 
@@ -635,13 +639,13 @@ class RunOwner:
         self._parts.clear()
         self._takers.clear()
         self._claimed.clear()
-        self._unable.clear()
+        self._unrunnable.clear()
         self._attempts.clear()
         self._permits.clear()
-        self._give_up()
-        self._parking = None
+        self._discard_in_flight()
+        self._proposed_park = None
         self.leaving = False
-        self.look_at_all()
+        self.mark_all()
 
     # -------------------------------------------------------------- outputs
     def ready(self) -> Ready:
@@ -655,14 +659,14 @@ class RunOwner:
             return NOTHING
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
-        is_sound = replay is not None and not (replay.bugs or self.slow) and self._losses == ()
-        bug = "" if is_sound else self.bug()
+        is_healthy = replay is not None and not (replay.bugs or self.slow) and self._losses == ()
+        bug = "" if is_healthy else self.bug()
         if bug and self.run.encrypted:
             bug = WITHHELD
         if self.run.restored and not bug:
-            bug = self._may_repeat()
-        if bug != self.run.fault and self._parking != bug:
-            self._parking = bug
+            bug = self._restore_park_reason()
+        if bug != self.run.fault and self._proposed_park != bug:
+            self._proposed_park = bug
             return Ready(park=bug)
         if replay is None:
             return NOTHING
@@ -672,68 +676,82 @@ class RunOwner:
             drop = [path for path in self._permits if path not in self._attempts]
             for path in drop:
                 del self._permits[path]
-                self._todo[path] = None
-            return Ready(settle, self._flight.round, drop=drop) if settle or drop else NOTHING
+                self._marked[path] = None
+            return Ready(settle, self._in_flight.round, drop=drop) if settle or drop else NOTHING
         ready = self._advance(replay)
-        return self._pass_on(replay, ready) if self._unable else ready
+        return self._hand_over_unrunnable(replay, ready) if self._unrunnable else ready
 
-    def _pass_on(self, replay: Replay, ready: Ready) -> Ready:
+    def _hand_over_unrunnable(self, replay: Replay, ready: Ready) -> Ready:
         """Hand the run over, once it is idle, if it has a step that this process cannot run."""
-        self._unable = {path: why for path, why in self._unable.items() if path in replay.waits}
-        if not self._unable or self._permits or self.held or not self.idle():
+        self._unrunnable = {
+            path: why for path, why in self._unrunnable.items() if path in replay.waits
+        }
+        if not self._unrunnable or self._permits or self.held or not self.idle():
             return ready
         self.leaving = True
-        return ready._replace(hand_over=next(iter(self._unable.values())))
+        return ready._replace(hand_over=next(iter(self._unrunnable.values())))
 
-    def _is_unable(self, wait: Wait) -> bool:
+    def _is_unrunnable(self, wait: Wait) -> bool:
         """Return whether this process cannot run a step. Checked before the step is claimed or queued."""
         assert isinstance(wait, ComputeWait)
-        if wait.path not in self._unable and (why := self._refusal(wait)):
-            self._unable[wait.path] = why
-        return wait.path in self._unable
+        if wait.path not in self._unrunnable and (why := self._refusal(wait)):
+            self._unrunnable[wait.path] = why
+        return wait.path in self._unrunnable
 
     def _advance(self, replay: Replay) -> Ready:
         """Return the actions for a run whose code can continue on this node."""
-        if not (self._todo or replay.changed or self._takers or self._parts):
+        if not (self._marked or replay.changed or self._takers or self._parts):
             settle = self._settlement(replay)
-            return NOTHING if settle is None else Ready(settle, self._flight.round)
-        todo = tuple.__new__(_Todo, ([], [], [], [], [], []))
+            return NOTHING if settle is None else Ready(settle, self._in_flight.round)
+        actions = tuple.__new__(_Actions, ([], [], [], [], [], []))
         try:
             # First drop the answers that have no wait, so that they do not count toward the settlement's limit.
-            for wait in self._open_waits(replay, todo.drop):
+            for wait in self._open_waits(replay, actions.drop):
                 if replay.yielded + len(self._unsent) >= self._events_max:
-                    self._todo[wait.path] = None  # Defer it: the answer may be different by then.
+                    self._marked[wait.path] = None  # Defer it: the answer may be different by then.
                 else:
-                    self._carry_out(wait, self._decide(wait), todo)
-            if self._takers and not self._taking and not self._flight.answering:
-                self._take(replay, todo)
+                    self._apply_decision(wait, self._decide(wait), actions)
+            if self._takers and not self._taking and not self._in_flight.has_answer:
+                self._take(replay, actions)
         except RaftoralError as error:
             return self._hand_over(f"no event can hold what the run waits for: {error}")
         settle = self._settlement(replay)
         parts = self._release_parts() if self._parts else ()
-        if settle is None and not parts and not any(todo):
+        if settle is None and not parts and not any(actions):
             return NOTHING
-        begin, queue, stop, drop, wake, aside = todo
-        fields = settle, self._flight.round, begin, queue, stop, drop, wake, "", None, aside, parts
+        begin, queue, stop, drop, wake, aside = actions
+        fields = (
+            settle,
+            self._in_flight.round,
+            begin,
+            queue,
+            stop,
+            drop,
+            wake,
+            "",
+            None,
+            aside,
+            parts,
+        )
         return tuple.__new__(Ready, fields)
 
     def _release_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
         """Return the parts whose attempts may continue.
 
-        While ``hurried``, attempts stay blocked so that another node can resume them. `at_most_once` steps are
+        While ``ends_at_parts``, attempts stay blocked so that another node can resume them. `at_most_once` steps are
         exempt, because they cannot resume elsewhere.
         """
         released = []
-        for path, part, error in self.kept_back():
+        for path, part, error in self.blocked_parts():
             wait = self._attempts.get(path)
-            if not self.hurried or wait is None or wait.effect.options.once:
-                del self._parts[f"{path}{PART}{part}"]
+            if not self.ends_at_parts or wait is None or wait.effect.options.once:
+                del self._parts[f"{path}{PART_SEPARATOR}{part}"]
                 released.append((path, part, error))
         return released
 
-    def kept_back(self) -> list[tuple[str, str, RaftoralError | None]]:
+    def blocked_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
         """Return the settled or rejected parts that still block their attempts, in the form of `Ready.parts`."""
-        keys = [(key.partition(PART), error) for key, error in self._parts.items()]
+        keys = [(key.partition(PART_SEPARATOR), error) for key, error in self._parts.items()]
         return [(path, part, error) for (path, _, part), error in keys]
 
     def bug(self) -> str:
@@ -742,10 +760,10 @@ class RunOwner:
             return self.slow
         if self.replay is None:
             return ""
-        words = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
-        return words or ("" if self._losses == () else self._deadly(self.replay))
+        message = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
+        return message or ("" if self._losses == () else self._crash_loop_reason(self.replay))
 
-    def _may_repeat(self) -> str:
+    def _restore_park_reason(self) -> str:
         """Return a park reason if a restored run is about to start an ``at_most_once`` step, else an empty string."""
         if self.replay is None:
             return self.run.fault if restored_runs.is_parked(self.run) else ""
@@ -762,23 +780,26 @@ class RunOwner:
                 return restored_runs.reason(wait.effect.call.activity, wait.path)
         return ""
 
-    def _deadly(self, replay: Replay) -> str:
+    def _crash_loop_reason(self, replay: Replay) -> str:
         """Return a park reason if a step appears to crash one owner after another, else an empty string."""
         if len(self._lost_owners()) < decisions.OWNERS_MAX:
             return ""
         waits = [wait for wait in replay.waits.values() if isinstance(wait, ComputeWait)]
         for wait in waits:
             self._count_lost(wait)
-        planned = owners.planned_losses(self._around.reader, self.run) if waits else ()
-        reasons = (decisions.deadly(each, self._since(each), planned) for each in waits)
+        planned = owners.planned_losses(self._env.reader, self.run) if waits else ()
+        reasons = (
+            decisions.crash_loop_reason(each, self._losses_count_from(each), planned)
+            for each in waits
+        )
         return next(filter(None, reasons), "")
 
-    def _since(self, wait: ComputeWait) -> Millis:
+    def _losses_count_from(self, wait: ComputeWait) -> Millis:
         """Return the time from which lost owners count against a step: its last part or the run's last resume."""
         newest = max(wait.parts.values(), default=None)
         if newest is None:
             return self.run.resumed_at
-        return max(self.run.resumed_at, runs.settled_at(self._around.reader, self.run, newest))
+        return max(self.run.resumed_at, runs.settled_at(self._env.reader, self.run, newest))
 
     def _hand_over(self, why: str) -> Ready:
         self.stuck = self.stuck or ("" if self.missing else why)
@@ -793,19 +814,19 @@ class RunOwner:
         """
         waits, changed = replay.waits, replay.changed
         if changed:
-            self._todo.update(changed)
+            self._marked.update(changed)
             changed.clear()
-        todo, self._todo = self._todo, {}
-        if self._events_max == 1 and len(todo) > 1:
+        marked, self._marked = self._marked, {}
+        if self._events_max == 1 and len(marked) > 1:
             # Use the same order as a new owner would, so that a crash does not change a test's result.
-            todo = {path: None for path in waits if path in todo} | todo
+            marked = {path: None for path in waits if path in marked} | marked
         found = []
-        for path in todo:
+        for path in marked:
             wait = waits.get(path)
             if wait is None:
                 if path in self._unsent:
                     del self._unsent[path], self._answers[path]
-                if self._let_go(path):
+                if self._release(path):
                     drop.append(path)
             elif path not in self._answers:
                 found.append(wait)
@@ -818,9 +839,8 @@ class RunOwner:
             return decisions.decide(wait, self)
         if not isinstance(wait, (UpdateWait, SignalWait)):
             return decisions.decide(wait, self)
-        with (
-            self._around.guarded()
-        ):  # The handler and the conversion of the payload run workflow code.
+        # The handler and the conversion of the payload run workflow code.
+        with self._env.guarded():
             return decisions.decide(wait, self)
 
     def _count_lost(self, wait: ComputeWait) -> None:
@@ -830,88 +850,89 @@ class RunOwner:
         position = wait.begun if self.is_limited(wait) else wait.since
         if position is None:
             return  # The step has only waited in its queue.
-        asked = runs.settled_at(self._around.reader, self.run, position)
-        since = max(asked, self._may_begin(wait) - UNAWARE_MS)
-        losses = decisions.unless_paused(self._lost_owners(), asked, self._pauses(position))
+        requested_at = runs.settled_at(self._env.reader, self.run, position)
+        since = max(requested_at, self._earliest_start(wait) - TAKEOVER_LAG_MS)
+        losses = decisions.unless_paused(self._lost_owners(), requested_at, self._pauses(position))
         lost = tuple(at for at in losses if at >= since)
         if len(self._lost_owners()) < owners.LOSSES_KEPT:
             # Losses that were counted before the last failure must not count twice.
             counted = wait.lost - len(wait.owners_lost)
-            more = len(losses) - counted
-            lost = lost[max(0, len(lost) - more) :]
+            uncounted = len(losses) - counted
+            lost = lost[max(0, len(lost) - uncounted) :]
         wait.count_lost(lost)
 
     def _pauses(self, since: Position) -> list[tuple[float, float]]:
         """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
         assert self.replay is not None
-        run, reader, marks = self.run, self._around.reader, self.replay.pauses
-        found: list[tuple[float, float]] = []
+        run, reader, marks = self.run, self._env.reader, self.replay.pauses
+        intervals: list[tuple[float, float]] = []
         for paused, resumed in zip_longest(marks[::2], marks[1::2]):
             if resumed is None or resumed > since:
                 # A run that starts in a queue is paused by the entry that creates it.
                 is_first = paused < since or (paused == 1 and run.queue and not run.generation)
-                began = -math.inf if is_first else runs.settled_at(reader, run, paused)
-                ended = math.inf if resumed is None else runs.settled_at(reader, run, resumed)
-                found.append((began, ended))
-        return found
+                paused_at = -math.inf if is_first else runs.settled_at(reader, run, paused)
+                resumed_at = math.inf if resumed is None else runs.settled_at(reader, run, resumed)
+                intervals.append((paused_at, resumed_at))
+        return intervals
 
     def _lost_owners(self) -> tuple[Millis, ...]:
         if self._losses is None:
-            self._losses = owners.losses(self._around.reader, self.run)
+            self._losses = owners.losses(self._env.reader, self.run)
         return self._losses
 
-    def _may_begin(self, wait: ComputeWait) -> Millis:
+    def _earliest_start(self, wait: ComputeWait) -> Millis:
         """Return the earliest time at which an attempt of the step could have started."""
         if wait.not_before is not None:
             return wait.not_before
-        return runs.settled_at(self._around.reader, self.run, wait.since)
+        return runs.settled_at(self._env.reader, self.run, wait.since)
 
-    def _carry_out(self, wait: Wait, decision: decisions.Decision, todo: _Todo) -> None:
+    def _apply_decision(self, wait: Wait, decision: decisions.Decision, actions: _Actions) -> None:
         path = wait.path
         match decision:
             case decisions.Begin() | decisions.Enqueue() | decisions.Settle(AttemptClaimed()) if (
                 self.held and path not in self._claimed
-            ) or self._is_unable(wait):
+            ) or self._is_unrunnable(wait):
                 pass  # Leave it to the next owner. Only an attempt that this owner claimed must start here.
             case decisions.Begin():
                 assert isinstance(wait, ComputeWait)
                 self._claimed.pop(path, None)
                 self._attempts[path] = wait
-                todo.begin.append(wait)
+                actions.begin.append(wait)
                 if decision.until is not None:
-                    todo.wake.append((path, decision.until))
+                    actions.wake.append((path, decision.until))
             case decisions.Settle(_, takes=True):
                 self._takers[path] = None
             case decisions.Settle(event):
-                self._answer_with(wait, event)
-                if isinstance(event, ActivityEnded) and self._let_go(path):
-                    todo.drop.append(path)  # Its deadline has passed, or it is waiting in a queue.
+                self._add_answer_event(wait, event)
+                if isinstance(event, ActivityEnded) and self._release(path):
+                    # Its deadline has passed, or it is waiting in a queue.
+                    actions.drop.append(path)
             case decisions.Enqueue(until):
                 assert isinstance(wait, ComputeWait)
                 if path not in self._permits:
                     self._permits[path] = False
-                    since = runs.settled_at(self._around.reader, self.run, wait.since)
-                    todo.queue.append((wait, since))
+                    since = runs.settled_at(self._env.reader, self.run, wait.since)
+                    actions.queue.append((wait, since))
                     if until is not None:
-                        todo.wake.append((path, until))
+                        actions.wake.append((path, until))
             case decisions.Stop(cut):
-                todo.stop.append((path, cut))
+                actions.stop.append((path, cut))
             case decisions.Later(at):
                 if at is not None:
-                    todo.wake.append((path, at))
+                    actions.wake.append((path, at))
             case decisions.SetAside(signal_id, reason):
                 run = self.run
                 reason = WITHHELD if run.encrypted else reason
-                todo.aside.append(SetAside(run.id, run.epoch, signal_id, reason))
+                actions.aside.append(SetAside(run.id, run.epoch, signal_id, reason))
             case _:
                 assert_never(decision)
 
-    def _let_go(self, path: str) -> bool:
+    def _release(self, path: str) -> bool:
         """Remove a step's attempt and permit. Return whether it had either."""
         attempt, permit = self._attempts.pop(path, None), self._permits.pop(path, None)
         return attempt is not None or permit is not None
 
-    def _take(self, replay: Replay, todo: _Todo) -> None:
+    def _take(self, replay: Replay, actions: _Actions) -> None:
         """Answer one wait with the oldest message in its mailbox, ahead of all other answers."""
         for path in list(self._takers):
             del self._takers[path]
@@ -921,20 +942,20 @@ class RunOwner:
             decision = self._decide(wait)
             if isinstance(decision, decisions.Settle) and decision.takes:
                 others, self._unsent = self._unsent, {}
-                self._answer_with(wait, decision.event)
+                self._add_answer_event(wait, decision.event)
                 self._unsent.update(others)
                 self._taking = path
                 return
-            self._carry_out(wait, decision, todo)
+            self._apply_decision(wait, decision, actions)
 
-    def _answer_with(self, wait: Wait, event: Event) -> None:
+    def _add_answer_event(self, wait: Wait, event: Event) -> None:
         if isinstance(event, AttemptClaimed):
             self._claimed[wait.path] = None
-        self._answer(wait.path, encode(event, floats=True))
+        self._add_answer(wait.path, encode(event, floats=True))
 
-    def _answer(self, path: str, event: bytes) -> None:
-        if path + BEAT in self._unsent:
-            del self._unsent[path + BEAT], self._answers[path + BEAT]
+    def _add_answer(self, path: str, event: bytes) -> None:
+        if path + HEARTBEAT_SUFFIX in self._unsent:
+            del self._unsent[path + HEARTBEAT_SUFFIX], self._answers[path + HEARTBEAT_SUFFIX]
         self._answers[path] = event
         self._unsent[path] = None
 
@@ -944,13 +965,13 @@ class RunOwner:
 
         A settlement is limited to 384 KiB. The remaining events follow once it is committed.
         """
-        flight, is_behind = self._flight, self._is_behind()
-        if not (self._unsent or is_behind or replay.yielded > flight.yielded):
+        flight, needs_catch_up = self._in_flight, self._needs_catch_up()
+        if not (self._unsent or needs_catch_up or replay.yielded > flight.yielded):
             return None
         events: list[tuple[bytes, str | None]] = []
         stored: list[bytes] = []
         size = 0
-        for data, path in self._tail(replay):
+        for data, path in self._unsent_events(replay):
             size += len(data) + EVENT_FRAME_BYTES
             if events and (size > SETTLE_BYTES_MAX or len(events) >= self._events_max):
                 break
@@ -958,43 +979,43 @@ class RunOwner:
             stored.append(data)
             if path is not None:
                 del self._unsent[path]
-        if not events and not is_behind:
+        if not events and not needs_catch_up:
             return None
         base = Position(replay.position + flight.length)
         tip = flight.tip(self.chain)
-        flight.take_off(events, tip)
-        caught_up = is_behind and flight.yielded == replay.yielded
+        flight.mark_sent(events, tip)
+        caught_up = needs_catch_up and flight.yielded == replay.yielded
         if caught_up:
             self._caught_up = self.run.behind
         return Settle(self.run.id, self.run.epoch, base, tip, stored, caught_up)
 
-    def _is_behind(self) -> bool:
+    def _needs_catch_up(self) -> bool:
         """Return whether the group still needs a report that the checkpoints are up to date; see `Run.behind`."""
         return self.run.behind is not None and self.run.behind != self._caught_up
 
-    def _tail(self, replay: Replay) -> list[tuple[bytes, str | None]]:
+    def _unsent_events(self, replay: Replay) -> list[tuple[bytes, str | None]]:
         """Return the events that are ready and not in flight: first the yielded events, then the answers.
 
         While a wait is due to take from a mailbox, other answers are held back until it can go first. If it
         followed another answer, its branch might already be cancelled, and the message would be lost.
         """
-        tail: list[tuple[bytes, str | None]] = []
-        if replay.yielded > self._flight.yielded:
-            tail += [(data, None) for data in replay.outbox[self._flight.yielded :]]
-        if self._takers and self._flight.answering:
-            return tail
+        events: list[tuple[bytes, str | None]] = []
+        if replay.yielded > self._in_flight.yielded:
+            events += [(data, None) for data in replay.outbox[self._in_flight.yielded :]]
+        if self._takers and self._in_flight.has_answer:
+            return events
         for path in self._unsent:
-            tail.append((self._answers[path], path))
-        return tail
+            events.append((self._answers[path], path))
+        return events
 
     # -------------------------------------------------------------- decisions.RunState
     def now(self) -> Millis:
         """Return the group's clock."""
-        return self._around.now()
+        return self._env.now()
 
     def chance(self, below: int) -> int:
         """Return a random number from 0 to ``below`` - 1."""
-        return self._around.chance(below)
+        return self._env.chance(below)
 
     def token(self, path: str) -> str:
         """Return a new, unguessable token for the callback at ``path``."""
@@ -1004,20 +1025,20 @@ class RunOwner:
 
     def signal(self, name: str) -> tuple[str, Value] | None:
         """Return the id and payload of the oldest unreceived signal with this name."""
-        return self._mail(runs.oldest_mail(self._around.reader, self.run.id, name))
+        return self._mail(runs.oldest_mail(self._env.reader, self.run.id, name))
 
     def request(self, name: str) -> tuple[str, Value] | None:
         """Return the id and payload of the oldest unreceived update with this name."""
-        return self._mail(runs.oldest_update(self._around.reader, self.run.id, name))
+        return self._mail(runs.oldest_update(self._env.reader, self.run.id, name))
 
     def _mail(self, stored: tuple[str, Value] | None) -> tuple[str, Value] | None:
-        if stored is None or self.opened is None:
+        if stored is None or self.decrypted is None:
             return stored
-        return stored[0], self.opened.payload(stored[1])
+        return stored[0], self.decrypted.payload(stored[1])
 
     def last_beat(self, path: str) -> Millis:
         """Return the time of the callback's last heartbeat."""
-        found = callbacks.find(self._around.reader, self.run.id, path)
+        found = callbacks.find(self._env.reader, self.run.id, path)
         assert found is not None, "a callback that is waited for was opened"
         return found.beaten_at
 
@@ -1027,7 +1048,7 @@ class RunOwner:
 
     def is_limited(self, wait: ComputeWait) -> bool:
         """Return whether each attempt of the step needs a permit from a queue."""
-        return self._around.is_limited(wait)
+        return self._env.is_limited(wait)
 
     def is_permitted(self, path: str) -> bool:
         """Return whether the next attempt of the step holds its permit."""
@@ -1041,17 +1062,17 @@ class RunOwner:
     def context(self, wait: ComputeWait, pulse: Pulse) -> ActivityContext:
         """Build the `ActivityContext` for the next attempt of ``wait``."""
         run, options = self.run, wait.effect.options
-        path, before = options.outcome_of or (wait.path, 0)
+        path, earlier_attempts = options.outcome_of or (wait.path, 0)
         last = None if wait.last_heartbeat is None else result_as(wait.last_heartbeat)
         keys = run.keys
         if run.retried:
-            call = self._known_as(path, wait.call, wait)
-            keys = reuse.keys_of(self._around.reader, run, path, call)
+            call = self._stored_call(path, wait.call, wait)
+            keys = reuse.keys_of(self._env.reader, run, path, call)
         return ActivityContext(
             run.id,
             keys,
             path,
-            before + wait.attempt,
+            earlier_attempts + wait.attempt,
             run.epoch,
             last,
             options.token,
@@ -1060,17 +1081,17 @@ class RunOwner:
             rules=wait.rules,
         )
 
-    def _known_as(self, path: str, call: bytes, wait: Wait | None) -> bytes:
+    def _stored_call(self, path: str, call: bytes, wait: Wait | None) -> bytes:
         """Return the form in which the group identifies a call, whose models may have changed before a retry."""
-        if self.opened is not None:
-            return self.opened.call(call)
-        known = reuse.call_of(self._around.reader, self.run, path)
+        if self.decrypted is not None:
+            return self.decrypted.call(call)
+        stored = reuse.call_of(self._env.reader, self.run, path)
         if (
-            known
+            stored
             and isinstance(wait, ComputeWait)
-            and is_same_call(wait.effect, call, known, wait.rules)
+            and is_same_call(wait.effect, call, stored, wait.rules)
         ):
-            return known
+            return stored
         return call
 
     def _memory(self, wait: ComputeWait) -> Memory:
@@ -1078,28 +1099,28 @@ class RunOwner:
         tries = wait.attempt - wait.lost - wait.forgiven
         if not (wait.parts or self.run.retried):
             return Memory(None, self.no_room(), tries)
-        reader = self._around.reader
-        known = {
+        reader = self._env.reader
+        parts = {
             part: event
             for part, event in reuse.parts_of(reader, self.run, wait.path).items()
             if not is_inside(part, wait.redo)
         }
         for part, position in wait.parts.items():
-            known[part] = runs.event(reader, self.run, position)
-        if self.opened is not None:
-            known = {part: self.opened.event(data) for part, data in known.items()}
-        return Memory(known, self.no_room(), tries)
+            parts[part] = runs.event(reader, self.run, position)
+        if self.decrypted is not None:
+            parts = {part: self.decrypted.event(data) for part, data in parts.items()}
+        return Memory(parts, self.no_room(), tries)
 
     def answered(self, path: str, call: bytes) -> Event | None:
         """Return the step's answer from before the run was retried, or None if there is none to reuse."""
         if not self.run.retried:
             return None
-        call = self._known_as(
+        call = self._stored_call(
             path, call, None if self.replay is None else self.replay.waits.get(path)
         )
-        data = reuse.answer_of(self._around.reader, self.run, path, call)
-        if data and self.opened is not None:
-            data = self.opened.event(data)
+        data = reuse.answer_of(self._env.reader, self.run, path, call)
+        if data and self.decrypted is not None:
+            data = self.decrypted.event(data)
         return decode(data) if data else None
 
     # -------------------------------------------------------------- inspection
@@ -1114,18 +1135,20 @@ class RunOwner:
         for wait in waits:
             if isinstance(wait, ComputeWait):
                 self._count_lost(wait)
-                found.append((wait, max(self._may_begin(wait), *wait.owners_lost[-1:], Millis(0))))
+                found.append(
+                    (wait, max(self._earliest_start(wait), *wait.owners_lost[-1:], Millis(0)))
+                )
         return found
 
     def idle(self) -> bool:
         """Return whether the run has nothing in flight on this node, so that dropping it loses no work."""
         yielded = self.replay is not None and self.replay.yielded
-        busy = self._attempts or self._answers or self._flight or self._takers or self._claimed
+        busy = self._attempts or self._answers or self._in_flight or self._takers or self._claimed
         return not (self.leaving or busy or yielded)
 
-    def resting(self) -> bool:
+    def is_evictable(self) -> bool:
         """Return whether the run can be evicted, because it only waits for timers or external events."""
-        if self.leaving or self._attempts or self._answers or self._flight or self._takers:
+        if self.leaving or self._attempts or self._answers or self._in_flight or self._takers:
             return False
         if queued_runs.lacks_permit(self.run) or not self.run.owner:
             return True
@@ -1133,7 +1156,7 @@ class RunOwner:
             return bool(self.stuck or self.missing)
         if self.replay.yielded or self.replay.ended or self._claimed:
             return False
-        return all(map(_rests, self.replay.waits.values()))
+        return all(map(_is_passive, self.replay.waits.values()))
 
     def waiting_for(self) -> str:
         """Describe what the run is waiting for. Return an empty string if it is not waiting."""
@@ -1144,7 +1167,7 @@ class RunOwner:
         return f"{first}, and {more} more" if more else first
 
 
-class _Todo(NamedTuple):
+class _Actions(NamedTuple):
     """The lists of a `Ready` under construction, in the order of its fields."""
 
     begin: list[ComputeWait]
@@ -1155,7 +1178,7 @@ class _Todo(NamedTuple):
     aside: list[SetAside]
 
 
-def _rests(wait: Wait) -> bool:
+def _is_passive(wait: Wait) -> bool:
     match wait:
         case TimerWait(due=due):
             return due is not None

@@ -110,7 +110,7 @@ BEGIN: Final = Begin()
 OWNERS_MAX: Final = 5
 """A step that loses this many owners in a row is suspected of crashing them."""
 
-LONG_MS: Final = 3_600_000
+STREAK_RESET_MS: Final = 3_600_000
 """A loss this long after the previous one restarts the count: the step did not crash its owner quickly."""
 
 
@@ -165,29 +165,29 @@ class RunState(Protocol):
         ...
 
 
-def decide(wait: Wait, facts: RunState) -> Decision:
+def decide(wait: Wait, state: RunState) -> Decision:
     """Return the owner's next action for ``wait``."""
     match wait:
         case ComputeWait():
-            return _compute(wait, facts)
+            return _compute(wait, state)
         case TimerWait(path, effect, due):
             if due is None:
-                return _timer(path, timer_due(effect, facts.now()))
-            return _when(due, facts, TimerFired(path))
+                return _timer(path, timer_due(effect, state.now()))
+            return _settle_when_due(due, state, TimerFired(path))
         case SignalWait():
-            return _signal(wait, facts)
+            return _signal(wait, state)
         case UpdateWait():
-            return _update(wait, facts)
+            return _update(wait, state)
         case NoteWait(path, note):
-            known = facts.answered(path, note_kind(note).encode())
-            return Settle(known or _noted(path, note, facts))
+            reused = state.answered(path, note_kind(note).encode())
+            return Settle(reused or _recorded_value(path, note, state))
         case TokenWait(path, callback):
             limit = callback.within
-            due = Millis(0) if limit is None else due_after(limit, facts.now())
+            due = Millis(0) if limit is None else due_after(limit, state.now())
             beat = 0 if callback.beat is None else millis_of(callback.beat)
-            return Settle(CallbackOpened(path, facts.token(path), due, beat))
+            return Settle(CallbackOpened(path, state.token(path), due, beat))
         case CallbackWait():
-            return _callback(wait, facts)
+            return _callback(wait, state)
         case ChildWait():
             return Later()
         case _:
@@ -195,16 +195,16 @@ def decide(wait: Wait, facts: RunState) -> Decision:
 
 
 # ------------------------------------------------------------------ activities
-def _compute(wait: ComputeWait, facts: RunState) -> Decision:
-    known = facts.answered(wait.path, wait.call)
-    if known is not None:
-        return Settle(known)
+def _compute(wait: ComputeWait, state: RunState) -> Decision:
+    reused = state.answered(wait.path, wait.call)
+    if reused is not None:
+        return Settle(reused)
     options = wait.effect.options
-    under_way = facts.under_way(wait.path)
+    under_way = state.under_way(wait.path)
     if wait.cancelling:
         return Stop(cut=options.undo is None) if under_way else Settle(cancelled(wait))
     if options.deadline is not None:
-        now = facts.now()
+        now = state.now()
         if wait.due is None:
             return _timer(wait.path, due_after(options.deadline, now))
         if now >= wait.due:
@@ -214,57 +214,61 @@ def _compute(wait: ComputeWait, facts: RunState) -> Decision:
             )
     if under_way:
         return Later(wait.due)
-    if wait.not_before is not None and facts.now() < wait.not_before:
-        soon = wait.not_before
-        return Later(soon if wait.due is None else min(soon, wait.due))
-    limited = facts.is_limited(wait)
-    if limited and not facts.is_permitted(wait.path):
+    if wait.not_before is not None and state.now() < wait.not_before:
+        retry_at = wait.not_before
+        return Later(retry_at if wait.due is None else min(retry_at, wait.due))
+    limited = state.is_limited(wait)
+    if limited and not state.is_permitted(wait.path):
         return Enqueue(wait.due)
     # A queued step also claims its first attempt, so that an owner lost before then counts as no lost attempt.
     if wait.asked != wait.attempt if options.once else limited and not wait.asked:
         return Settle(AttemptClaimed(wait.path, wait.attempt))
-    if options.once and not facts.claimed_here(wait.path):
-        why = "its owner was lost while it ran, and it may be attempted once only"
-        return Settle(attempted(wait, WorkflowFailed("Interrupted", why), facts))
+    if options.once and not state.claimed_here(wait.path):
+        reason = "its owner was lost while it ran, and it may be attempted once only"
+        return Settle(attempted(wait, WorkflowFailed("Interrupted", reason), state))
     return BEGIN if wait.due is None else Begin(wait.due)
 
 
 def unless_paused(
-    losses: Iterable[Millis], asked: Millis, pauses: Sequence[tuple[float, float]]
+    losses: Iterable[Millis], requested_at: Millis, pauses: Sequence[tuple[float, float]]
 ) -> list[Millis]:
     """Return the owner ``losses`` since the step was requested that may have interrupted an attempt.
 
     An owner that held the run only during a single pause started no attempt.
     """
-    found, before = [], asked
+    found, previous = [], requested_at
     for at in losses:
-        if at >= asked:
-            if not any(began < before and at < ended for began, ended in pauses):
+        if at >= requested_at:
+            if not any(
+                paused_at < previous and at < resumed_at for paused_at, resumed_at in pauses
+            ):
                 found.append(at)
-            before = at
+            previous = at
     return found
 
 
-def deadly(wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = ()) -> str:
+def crash_loop_reason(
+    wait: ComputeWait, resumed_at: Millis, planned: Container[Millis] = ()
+) -> str:
     """Return a park reason if the step has lost `OWNERS_MAX` owners in a row, else an empty string.
 
     Losses before ``resumed_at`` and ``planned`` losses do not count.
     """
-    row, last = 0, resumed_at
+    streak, last = 0, resumed_at
     for at in wait.owners_lost:
         if at > resumed_at and at not in planned:
-            row = row + 1 if at - last < LONG_MS else 1
+            streak = streak + 1 if at - last < STREAK_RESET_MS else 1
             last = at
-    if row < OWNERS_MAX or wait.cancelling:
+    if streak < OWNERS_MAX or wait.cancelling:
         return ""
     return (
-        f"{wait.effect.call.activity} ({wait.path}) lost {row} owners in a row; it may be what ends "
+        f"{wait.effect.call.activity} ({wait.path}) lost {streak} owners in a row; it may be what ends "
         "their processes"
     )
 
 
 def attempted(
-    wait: ComputeWait, outcome: Value | BaseException, facts: RunState
+    wait: ComputeWait, outcome: Value | BaseException, state: RunState
 ) -> ActivityEnded | AttemptFailed:
     """Return the event for an attempt that ended with a stored value or an exception.
 
@@ -283,47 +287,48 @@ def attempted(
         done = wait.rules.marks_done and not getattr(outcome, "where", "")
         if done and is_compensation(wait):
             return ActivityEnded(wait.path, wait.call, True, None, wait.attempt)
-        failure = _marked(failure, done=done)
+        failure = _mark_outcome(failure, done=done)
         if done and (options.outcome_of is not None or "BadResult" not in policy.only):
             return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
-    seeking = options.outcome_of is not None and outcome_unknown(failure)
+    is_unresolved = options.outcome_of is not None and outcome_unknown(failure)
     failures = wait.attempt - wait.lost - wait.forgiven
-    if not wait.cancelling and (seeking or policy.repeats(str(failure[0]), failures, classes)):
+    if not wait.cancelling and (
+        is_unresolved or policy.repeats(str(failure[0]), failures, classes)
+    ):
         spread = policy.jitter_percent
-        spread = facts.chance(2 * spread + 1) - spread if spread else 0
-        at = due_after(policy.pause_after(failures, spread), facts.now())
+        spread = state.chance(2 * spread + 1) - spread if spread else 0
+        at = due_after(policy.pause_after(failures, spread), state.now())
         if wait.due is None or at < wait.due:
             return AttemptFailed(wait.path, wait.attempt, failure, at, wait.lost)
     return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
 
 
-def _marked(failure: Failure, *, done: bool) -> Failure:
+def _mark_outcome(failure: Failure, *, done: bool) -> Failure:
     """Record in a ``BadResult`` failure whether its activity did its work."""
     name, message, details, *rest = failure
     assert isinstance(details, dict)
     if done:
         return [name, message, {**details, "outcome": DONE}, *rest]
-    if (
-        details.get("outcome") == DONE
-    ):  # The mark belongs to another run, which the activity awaited.
+    # The mark belongs to another run, which the activity awaited.
+    if details.get("outcome") == DONE:
         return [name, message, {**details, "outcome": "unknown"}, *rest]
     return failure
 
 
 def unstorable(
-    wait: ComputeWait, outcome: Value | BaseException, unfit: RaftoralError
+    wait: ComputeWait, outcome: Value | BaseException, error: RaftoralError
 ) -> WorkflowFailed:
     """Return the failure to record instead of an outcome that cannot be stored in an event."""
     if not isinstance(outcome, BaseException):
         activity = wait.effect.call.activity
-        return WorkflowFailed("BadResult", f"the result of {activity} cannot be stored: {unfit}")
+        return WorkflowFailed("BadResult", f"the result of {activity} cannot be stored: {error}")
     failure = recorded(outcome)
-    kept: dict[str, Any] = {"outcome": "unknown"} if outcome_unknown(failure) else {}
-    message = f"{failure[1]!s} (its fields are left out: {unfit})"
-    return WorkflowFailed(str(failure[0]), message, kept)
+    details: dict[str, Any] = {"outcome": "unknown"} if outcome_unknown(failure) else {}
+    message = f"{failure[1]!s} (its fields are left out: {error})"
+    return WorkflowFailed(str(failure[0]), message, details)
 
 
-def not_made(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
+def not_started(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
     """Return the event that releases the claim of an attempt that never ran. Retry policies do not count it."""
     failure = failure_of(WorkflowFailed("NotStarted", reason))
     if wait.unsure:
@@ -331,7 +336,7 @@ def not_made(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
 
 
-def cut(wait: ComputeWait, now: Millis) -> AttemptFailed:
+def interrupted(wait: ComputeWait, now: Millis) -> AttemptFailed:
     """Return the event for an attempt that its node had to stop. Retry policies do not count it."""
     failure: Failure = ["Interrupted", "its node could not renew its permit", {}]
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
@@ -357,8 +362,8 @@ def _failed(wait: ComputeWait, name: str, message: str, unsure: bool = False) ->
 
 
 def _ended(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
-    told = still_unknown(failure, whatever=True) if unsure else failure
-    return ActivityEnded(wait.path, wait.call, False, told, wait.attempt)
+    stored = still_unknown(failure, whatever=True) if unsure else failure
+    return ActivityEnded(wait.path, wait.call, False, stored, wait.attempt)
 
 
 # ------------------------------------------------------------------ timers, signals, updates
@@ -366,58 +371,58 @@ def _timer(path: str, due: Millis | None) -> Decision:
     return Later() if due is None else Settle(TimerStarted(path, due))
 
 
-def _when(due: Millis, facts: RunState, event: Event) -> Decision:
-    return Settle(event) if facts.now() >= due else Later(due)
+def _settle_when_due(due: Millis, state: RunState, event: Event) -> Decision:
+    return Settle(event) if state.now() >= due else Later(due)
 
 
-def _signal(wait: SignalWait, facts: RunState) -> Decision:
-    mail = facts.signal(wait.effect.name)
+def _signal(wait: SignalWait, state: RunState) -> Decision:
+    mail = state.signal(wait.effect.name)
     if mail is not None:
         try:
             wait.rules.values.taken(mail[1], wait.effect.kind)
-        except UsageError as misfit:
-            return SetAside(mail[0], str(misfit))
+        except UsageError as error:
+            return SetAside(mail[0], str(error))
         return Settle(SignalReceived(wait.path, *mail), takes=True)
     if wait.due is None:
-        return _timer(wait.path, timer_due(wait.effect, facts.now()))
-    return _when(wait.due, facts, TimerFired(wait.path))
+        return _timer(wait.path, timer_due(wait.effect, state.now()))
+    return _settle_when_due(wait.due, state, TimerFired(wait.path))
 
 
-def _update(wait: UpdateWait, facts: RunState) -> Decision:
-    mail = facts.request(wait.effect.name)
+def _update(wait: UpdateWait, state: RunState) -> Decision:
+    mail = state.request(wait.effect.name)
     if mail is None:
         return Later()
     update_id, value = mail
-    event = UpdateAnswered(wait.path, update_id, value, *_answered(wait, value))
+    event = UpdateAnswered(wait.path, update_id, value, *_run_handler(wait, value))
     try:
         encode(event, floats=True)
-    except RaftoralError as unfit:
-        message = f"the answer to update {wait.effect.name} cannot be stored with it: {unfit}"
+    except RaftoralError as error:
+        message = f"the answer to update {wait.effect.name} cannot be stored with it: {error}"
         refusal: Failure = ["BadAnswer", message, {}]
         event = UpdateAnswered(wait.path, update_id, value, False, refusal)
     return Settle(event, takes=True)
 
 
-def _answered(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
+def _run_handler(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     """Run the update's handler. Return whether it accepted, and its response or failure in stored form."""
     handler: Callable[[Any], Any] | None = wait.effect.handler
     values = wait.rules.values
     try:
-        given = values.taken(value, wait.effect.kind)
-        answer = None if handler is None else values.data(Context().run(handler, given))
+        argument = values.taken(value, wait.effect.kind)
+        response = None if handler is None else values.data(Context().run(handler, argument))
     except (Exception, SystemExit) as error:
         return False, failure_of(error)
-    return True, answer
+    return True, response
 
 
-def _noted(path: str, effect: Now | Random | Uuid, facts: RunState) -> ValueRecorded:
+def _recorded_value(path: str, effect: Now | Random | Uuid, state: RunState) -> ValueRecorded:
     match effect:
         case Now():
-            return ValueRecorded(path, "now", facts.now())
+            return ValueRecorded(path, "now", state.now())
         case Random(below):
-            return ValueRecorded(path, "random", facts.chance(below))
+            return ValueRecorded(path, "random", state.chance(below))
         case Uuid():
-            return ValueRecorded(path, "uuid", _uuid(facts.chance(1 << 128)))
+            return ValueRecorded(path, "uuid", _uuid(state.chance(1 << 128)))
         case _:
             assert_never(effect)
 
@@ -430,12 +435,14 @@ def _uuid(number: int) -> str:
     return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
 
-def _callback(wait: CallbackWait, facts: RunState) -> Decision:
-    now = facts.now()
+def _callback(wait: CallbackWait, state: RunState) -> Decision:
+    now = state.now()
     limits = [] if wait.due is None else [(wait.due, "Timeout", "nobody completed it in time")]
     if wait.beat:
-        silent = Millis(facts.last_beat(wait.path) + wait.beat)
-        limits.append((silent, "HeartbeatTimeout", "the holder of the token was silent too long"))
+        heartbeat_due = Millis(state.last_beat(wait.path) + wait.beat)
+        limits.append(
+            (heartbeat_due, "HeartbeatTimeout", "the holder of the token was silent too long")
+        )
     if not limits:
         return Later()
     at, name, message = min(limits)

@@ -34,7 +34,7 @@ class InFlight:
         return len(self._events)
 
     @property
-    def answering(self) -> bool:
+    def has_answer(self) -> bool:
         """Whether an answer is in flight."""
         return len(self._events) > self.yielded
 
@@ -42,22 +42,22 @@ class InFlight:
         """Return the digest that the next settlement extends. ``chain`` is the committed history's digest."""
         return self._tip if self._events else chain
 
-    def take_off(self, events: Sequence[tuple[bytes, str | None]], tip: bytes) -> None:
+    def mark_sent(self, events: Sequence[tuple[bytes, str | None]], tip: bytes) -> None:
         """Append proposed events after ``tip``. Each is paired with the path it answers, or None if yielded."""
         self._events += events
-        more = []
+        appended = []
         for data, path in events:
             self.yielded += path is None
             if not is_beside(data):
-                more.append(data)
-        self.length += len(more)
-        self._tip = chained(tip, more)
+                appended.append(data)
+        self.length += len(appended)
+        self._tip = chained(tip, appended)
 
-    def holds(self, data: bytes) -> bool:
+    def contains(self, data: bytes) -> bool:
         """Return whether this event is in flight."""
         return any(data == each for each, _ in self._events)
 
-    def landed(self, data: bytes) -> tuple[bool, str | None]:
+    def mark_committed(self, data: bytes) -> tuple[bool, str | None]:
         """Remove the oldest event if it equals ``data``. Return whether it did, and the path that it answers."""
         if not self._events or self._events[0][0] != data:
             return False, None
@@ -67,7 +67,7 @@ class InFlight:
         assert 0 <= self.yielded <= len(self._events), "an answer was counted as yielded"
         return True, path
 
-    def give_up(self) -> None:
+    def discard(self) -> None:
         """Discard all events and start a new round. The owner proposes them again from the current history."""
         self._events.clear()
         self.yielded = self.length = 0

@@ -109,11 +109,11 @@ class Story:
 
     def do_permit(self, path: str, held: str = "yes") -> None:
         """Have a queue give a permit, or (``held=no``) have the place in it lost."""
-        self.owner.step(core.QueueAnswered(path, held == "yes"))
+        self.owner.step(core.PermitChanged(path, held == "yes"))
 
     def do_cut(self, path: str) -> None:
         """Have the node stop an attempt whose permit is not sure any more."""
-        self.owner.step(core.AttemptCut(path))
+        self.owner.step(core.AttemptInterrupted(path))
 
     def do_part(self, path: str, name: str, value: str) -> None:
         """Have an attempt come to the end of a part."""
@@ -187,7 +187,7 @@ class Story:
     def do_time(self, ms: str) -> None:
         """Let time pass, and have everything looked at."""
         self.group.now += int(ms)
-        self.owner.look_at_all()
+        self.owner.mark_all()
 
     def do_owner(self, node: str) -> list[str]:
         """Give the run to a node."""

@@ -208,7 +208,7 @@ class ByHand(Watchdog):
             if self.forever:
                 self.forever.clear()
                 for _ in range(CHECKS_PER_LIMIT + 1):
-                    self.look()
+                    self.check()
 
 
 class Cluster:

@@ -47,7 +47,7 @@ KINDS = (
 def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a new key file."""
     monkeypatch.setattr(executor, "HEARTBEATS_EVERY_S", 0.1)
-    monkeypatch.setattr(vault, "AGAIN_S", 0.05)
+    monkeypatch.setattr(vault, "RETRY_DELAY_S", 0.05)
     app.SEEN.clear()
     assert main(["keys", "create", str(tmp_path / "keys")]) == 0
     return tmp_path / "keys"

@@ -127,7 +127,7 @@ def test_a_new_key_waits_for_every_node(tmp_path: Path) -> None:
 
 def test_a_missing_key_is_in_doctor_attention_and_metrics(tmp_path, monkeypatch) -> None:
     """The node starts, and the run continues once the key is back."""
-    monkeypatch.setattr(vault, "AGAIN_S", 0.05)
+    monkeypatch.setattr(vault, "RETRY_DELAY_S", 0.05)
     file, copy = tmp_path / "keys", tmp_path / "copy"
     create_ring(file)
     (old,) = ids(file)

@@ -85,15 +85,17 @@ class RetryPolicy:
 
 ErrorFilter: TypeAlias = "str | type[BaseException] | Iterable[str | type[BaseException]]"
 
-_OF_FAILURES: Final = (class_name(WorkflowFailed), class_name(RaftoralError))
-_ALWAYS: Final = ("builtins.Exception", "builtins.BaseException")
+_FAILURE_CLASSES: Final = (class_name(WorkflowFailed), class_name(RaftoralError))
+_BASE_CLASSES: Final = ("builtins.Exception", "builtins.BaseException")
 
 
-def error_names(given: ErrorFilter, option: str) -> tuple[str, ...]:
+def error_names(errors_or_names: ErrorFilter, option: str) -> tuple[str, ...]:
     """Convert an error filter to names, qualifying classes by module. Raises `UsageError` for other values."""
-    several = isinstance(given, Iterable) and not isinstance(given, str | type)
+    is_collection = isinstance(errors_or_names, Iterable) and not isinstance(
+        errors_or_names, str | type
+    )
     names = []
-    for each in cast("Iterable[object]", given if several else [given]):
+    for each in cast("Iterable[object]", errors_or_names if is_collection else [errors_or_names]):
         if isinstance(each, type) and issubclass(each, BaseException):
             names.append(class_name(each))
         elif isinstance(each, str):
@@ -108,14 +110,15 @@ def _matches(names: Sequence[str], failure: str, classes: Sequence[str]) -> bool
 
     A qualified name matches only classes of that module or package.
     """
-    known = [each.rpartition(".") for each in (*(classes or _OF_FAILURES), *_ALWAYS)]
-    if all(name != failure for _, _, name in known):
-        known.append(("", "", failure))  # A `WorkflowFailed` matches any class with its name.
-    for wanted in names:
-        package, _, own = wanted.rpartition(".")
-        if wanted == failure or any(
-            name == own and (not package or not module or f"{module}.".startswith(f"{package}."))
-            for module, _, name in known
+    candidates = [each.rpartition(".") for each in (*(classes or _FAILURE_CLASSES), *_BASE_CLASSES)]
+    if all(name != failure for _, _, name in candidates):
+        candidates.append(("", "", failure))  # A `WorkflowFailed` matches any class with its name.
+    for pattern in names:
+        package, _, bare_name = pattern.rpartition(".")
+        if pattern == failure or any(
+            name == bare_name
+            and (not package or not module or f"{module}.".startswith(f"{package}."))
+            for module, _, name in candidates
         ):
             return True
     return False
@@ -168,9 +171,8 @@ class Activity(Generic[P, R]):
     def __get__(self, instance: object, owner: type | None = None, /) -> Self: ...
     def __get__(self, instance: object, owner: type | None = None, /) -> Any:
         """Return the activity bound to an instance or a class."""
-        if (
-            instance is owner
-        ):  # Before Python 3.13, `classmethod` calls the wrapped object's `__get__`.
+        # Before Python 3.13, `classmethod` calls the wrapped object's `__get__`.
+        if instance is owner:
             return self._bound(MethodType(self.function, owner))
         if self._owner is None or (instance is None and not isinstance(self.function, classmethod)):
             return self

@@ -51,12 +51,12 @@ ORIGINAL: Final = "__raftoral_original__"
 def declared(kind: Any) -> Any:
     """Replace the guarded classes in a type from workflow code, such as ``list[Path]``, with the originals."""
     kind = getattr(kind, ORIGINAL, kind)
-    parts = typing.get_args(kind)
-    real = tuple(declared(part) for part in parts)
-    if all(map(is_, parts, real)):
+    arguments = typing.get_args(kind)
+    originals = tuple(declared(argument) for argument in arguments)
+    if all(map(is_, arguments, originals)):
         return kind
-    outer = typing.get_origin(kind)
-    return (typing.Union if outer is types.UnionType else outer)[real]
+    origin = typing.get_origin(kind)
+    return (typing.Union if origin is types.UnionType else origin)[originals]
 
 
 def check_key(key: str, what: str = "a step") -> str:
@@ -86,8 +86,8 @@ class Effect(Generic[T]):
 
     def __iter__(self) -> Generator[Effect[Any], Any, T]:
         """Yield this effect once and return its result, to support ``yield from``."""
-        answer: T = yield self
-        return answer
+        result: T = yield self
+        return result
 
 
 Flow: TypeAlias = Generator[Effect[Any], Any, R]

@@ -31,7 +31,7 @@ EVERY: Final = "all completed"
 ENOUGH: Final = "enough successful"
 TOO_MANY: Final = "too many failures"
 
-Maker: TypeAlias = "Callable[[], Flow[Any]]"
+FlowFactory: TypeAlias = "Callable[[], Flow[Any]]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Plan:
     key: str | None
     mode: str
     segments: tuple[str, ...]
-    makers: tuple[Maker, ...]
+    makers: tuple[FlowFactory, ...]
     named: bool = False
     listed: bool = False
     limit: int | None = None
@@ -128,7 +128,7 @@ class Group(Effect[T]):
         return f"{type(self).__name__}({self.plan.key!r}, {len(self.plan.makers)} branches)"
 
 
-class _Tolerant(Group[T], Generic[T, R]):
+class _TolerantGroup(Group[T], Generic[T, R]):
     """The base class of `Parallel` and `ForEach`. ``R`` is the result type of one branch."""
 
     __slots__ = ()
@@ -160,7 +160,7 @@ class _Tolerant(Group[T], Generic[T, R]):
         return _group(replace(tolerant.plan, enough=successes))
 
 
-class Parallel(_Tolerant[T, R], Generic[T, R]):
+class Parallel(_TolerantGroup[T, R], Generic[T, R]):
     """Run all branches concurrently and return their results.
 
     ``Parallel("got", flight(), hotel())`` returns a tuple, and the paths of its steps start with ``got[0]`` and
@@ -236,7 +236,7 @@ class Race(Group[Won[T]], Generic[T]):
             raise UsageError("a race has at least one branch")
 
 
-class ForEach(_Tolerant[list[R], R], Generic[R]):
+class ForEach(_TolerantGroup[list[R], R], Generic[R]):
     """Run ``body(item)`` concurrently for all items, and return the results in the order of the items.
 
     ``by`` names each item, so that the paths of its steps do not depend on its position. With ``ForEach("pages",
@@ -259,11 +259,11 @@ class ForEach(_Tolerant[list[R], R], Generic[R]):
     ) -> None:
         listed = list(items)
         names = [str(index if by is None else by(item)) for index, item in enumerate(listed)]
-        makers = tuple(_maker_of(body, item) for item in listed)
+        makers = tuple(_item_factory(body, item) for item in listed)
         plan = Plan(
             _key(key), ALL, tuple(f"[{check_key(name)}]" for name in names), makers, listed=True
         )
-        self.plan = _checked(plan)
+        self.plan = _check_unique(plan)
         if limit is not None:
             self.plan = self.limit(limit).plan
 
@@ -285,17 +285,17 @@ def _plan(
         raise UsageError("give the branches by position or by name, not both")
     segments = [f"[{index}]" for index in range(len(branches))]
     segments += [check_key(name) for name in named]
-    makers = tuple(_iter_of(branch) for branch in (*branches, *named.values()))
-    return _checked(Plan(_key(key), mode, tuple(segments), makers, named=bool(named)))
+    makers = tuple(_branch_factory(branch) for branch in (*branches, *named.values()))
+    return _check_unique(Plan(_key(key), mode, tuple(segments), makers, named=bool(named)))
 
 
-def _checked(plan: Plan) -> Plan:
+def _check_unique(plan: Plan) -> Plan:
     if len(set(plan.segments)) != len(plan.segments):
         raise UsageError("two branches of one group have the same name")
     return plan
 
 
-def _iter_of(branch: Branch[Any]) -> Maker:
+def _branch_factory(branch: Branch[Any]) -> FlowFactory:
     if not isinstance(branch, Effect) and not hasattr(branch, "send"):
         raise UsageError(
             f"a branch is an effect or a generator of effects, not {type(branch).__name__} "
@@ -304,5 +304,5 @@ def _iter_of(branch: Branch[Any]) -> Maker:
     return lambda: iter(branch)
 
 
-def _maker_of(body: Callable[[A], Branch[Any]], item: A) -> Maker:
-    return lambda: _iter_of(body(item))()
+def _item_factory(body: Callable[[A], Branch[Any]], item: A) -> FlowFactory:
+    return lambda: _branch_factory(body(item))()

@@ -29,7 +29,9 @@ class _Child(Effect[T], Generic[T]):
     given: list[Any] | dict[str, Any]
     closing: str
 
-    def _fill(self, key: str | None, fn: Workflow[..., Any] | str, args: Any, kwargs: Any) -> None:
+    def _set_target(
+        self, key: str | None, fn: Workflow[..., Any] | str, args: Any, kwargs: Any
+    ) -> None:
         self.key = None if key is None else check_key(key)
         if isinstance(fn, Workflow):
             self.name, self.version, self.target = fn.name, fn.version, fn.function
@@ -49,12 +51,12 @@ class _Child(Effect[T], Generic[T]):
         return f"{type(self).__name__}({self.key!r}, {self.name})"
 
 
-def _like(child: Any, **changes: Any) -> Any:
+def _copy_with(child: Any, **changes: Any) -> Any:
     kind: Any = type(child)
-    other = kind.__new__(kind)
+    copy = kind.__new__(kind)
     for name in _Child.__slots__:
-        setattr(other, name, changes.get(name, getattr(child, name)))
-    return other
+        setattr(copy, name, changes.get(name, getattr(child, name)))
+    return copy
 
 
 class CallWorkflow(_Child[T], Generic[T]):
@@ -83,12 +85,12 @@ class CallWorkflow(_Child[T], Generic[T]):
     def __init__(
         self, key: str | None, fn: Workflow[..., Any] | str, /, *args: Any, **kwargs: Any
     ) -> None:
-        self._fill(key, fn, args, kwargs)
+        self._set_target(key, fn, args, kwargs)
         self.closing = "cancel"
 
     def at(self, version: int) -> CallWorkflow[T]:
         """Return a copy that runs the given version of the child workflow."""
-        return _like(self, version=_version(version))  # type: ignore[no-any-return]
+        return _copy_with(self, version=_check_version(version))  # type: ignore[no-any-return]
 
 
 class StartWorkflow(_Child[str]):
@@ -108,12 +110,12 @@ class StartWorkflow(_Child[str]):
     def __init__(
         self, key: str | None, fn: Workflow[..., Any] | str, /, *args: Any, **kwargs: Any
     ) -> None:
-        self._fill(key, fn, args, kwargs)
+        self._set_target(key, fn, args, kwargs)
         self.closing = "abandon"
 
     def at(self, version: int) -> StartWorkflow:
         """Return a copy that runs the given version of the child workflow."""
-        return _like(self, version=_version(version))  # type: ignore[no-any-return]
+        return _copy_with(self, version=_check_version(version))  # type: ignore[no-any-return]
 
     def on_close(self, policy: str) -> StartWorkflow:
         """Return a copy with a policy for what happens to the child when this run ends.
@@ -122,10 +124,10 @@ class StartWorkflow(_Child[str]):
         """
         if policy not in CLOSINGS:
             raise UsageError(f"a child is {', '.join(CLOSINGS)} on close, not {policy!r}")
-        return _like(self, closing=policy)  # type: ignore[no-any-return]
+        return _copy_with(self, closing=policy)  # type: ignore[no-any-return]
 
 
-def _version(version: int) -> int:
+def _check_version(version: int) -> int:
     if version < 1:
         raise UsageError(f"versions are counted from 1, not {version}")
     return version

@@ -31,14 +31,14 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-class _Result:
+class _ResultPlaceholder:
     """Placeholder for a step's result in the arguments of its compensation."""
 
     def __repr__(self) -> str:
         return "RESULT"
 
 
-RESULT: Final[Any] = _Result()
+RESULT: Final[Any] = _ResultPlaceholder()
 
 
 ONCE: Final = RetryPolicy()
@@ -222,16 +222,16 @@ class Compute(Effect[T]):
                 "again after an attempt with an unknown outcome, say so: "
                 "retry(3, only=('Interrupted',))"
             )
-        other: Compute[T] = Compute.__new__(Compute)
-        other.key, other.call, other.options = self.key, self.call, options
-        return other
+        effect: Compute[T] = Compute.__new__(Compute)
+        effect.key, effect.call, effect.options = self.key, self.call, options
+        return effect
 
     @classmethod
     def of(cls, key: str | None, call: Invocation, options: Options | None = None) -> Compute[Any]:
         """Build the effect for an existing `Invocation`. Used by the front ends and for compensations."""
-        other: Compute[Any] = Compute.__new__(Compute)
-        other.key, other.call, other.options = key, call, options or Options()
-        return other
+        effect: Compute[Any] = Compute.__new__(Compute)
+        effect.key, effect.call, effect.options = key, call, options or Options()
+        return effect
 
     def __repr__(self) -> str:
         return f"Compute({self.key!r}, {self.call.activity})"
@@ -249,11 +249,13 @@ def needs_result(undo: Invocation | Callable[[Any], Compute[Any]]) -> bool:
     code = undo.__code__
     name = code.co_varnames[0]
     # Since Python 3.13 one instruction may name two variables.
-    used = (each.argval for each in get_instructions(code) if "FAST" in each.opname)
+    operands = (each.argval for each in get_instructions(code) if "FAST" in each.opname)
     return (
         name in code.co_cellvars
         or not {"locals", "vars", "eval"}.isdisjoint(code.co_names)
-        or any(name in (one if isinstance(one, tuple) else (one,)) for one in used)
+        or any(
+            name in (operand if isinstance(operand, tuple) else (operand,)) for operand in operands
+        )
     )
 
 

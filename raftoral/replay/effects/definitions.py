@@ -54,11 +54,11 @@ class Workflow(Generic[P, R]):
         self.name = name
         self.version = version
         self.function = function
-        self.queries = {check_key(query): ask for query, ask in (queries or {}).items()}
+        self.queries = {check_key(query): evaluate for query, evaluate in (queries or {}).items()}
         self.search = tuple(check_key(cell) for cell in search)
         self.raises = tuple(raises)
-        self.retention_ms = _kept_ms(retention, "retention")
-        self.id_retention_ms = _kept_ms(id_retention, "id_retention")
+        self.retention_ms = _retention_ms(retention, "retention")
+        self.id_retention_ms = _retention_ms(id_retention, "id_retention")
         self.mail = {"signal": signals, "update": updates}
         self.signature = signature_of(function)
         self.__doc__ = function.__doc__
@@ -73,7 +73,7 @@ class Workflow(Generic[P, R]):
         return f"<workflow {self.name} version {self.version}>"
 
 
-def _kept_ms(span: Span | None, what: str) -> int:
+def _retention_ms(span: Span | None, what: str) -> int:
     """Convert a retention period to milliseconds; 0 if it is None."""
     return 0 if span is None else max(1, millis_of(positive(span, what)))
 

@@ -67,10 +67,10 @@ class TakeBack(Effect[None]):
         *inside, key = f"{UNDO}{self.path}".split("/")
         current_scopes.get().moved(inside)
         if isinstance(self.compensation, Doubt):
-            found = yield from self.compensation.found_out(self.path, f"{key}{OUTCOME}")
-            if found is None:
+            resolved = yield from self.compensation.resolve(self.path, f"{key}{OUTCOME}")
+            if resolved is None:
                 return
-            self.compensation = found
+            self.compensation = resolved
         options = self.compensation.options
         if options.policy is ONCE and not options.once:
             options = replace(options, policy=UNTIL_DONE)
@@ -84,25 +84,27 @@ class Doubt:
     step: Compute[Any]
     failure: WorkflowFailed
 
-    def found_out(self, path: str, key: str) -> Flow[Compute[Any] | None]:
+    def resolve(self, path: str, key: str) -> Flow[Compute[Any] | None]:
         """Repeat the step with the same idempotency key. Return its compensation if it took effect."""
         options, undo = self.step.options, self.step.options.undo
         assert undo is not None, "a step without a compensation is not in doubt"
         if is_done(self.failure):
             return _without_result(undo, self.failure)
-        again_allowed = not options.once or options.policy.repeats(
+        may_repeat = not options.once or options.policy.repeats(
             self.failure.name, 1, self.failure.classes
         )
-        if not again_allowed or self.failure.name == "BadResult":
-            why = (
+        if not may_repeat or self.failure.name == "BadResult":
+            reason = (
                 "it may be attempted once only"
-                if not again_allowed
+                if not may_repeat
                 else "its result, which the compensation may need, cannot be used"
             )
-            raise WorkflowFailed(UNKNOWN, f"outcome unknown ({self.failure}), and {why}")
-        again = replace(options, deadline=None, undo=None, outcome_of=(path, self.failure.attempts))
+            raise WorkflowFailed(UNKNOWN, f"outcome unknown ({self.failure}), and {reason}")
+        repeat_options = replace(
+            options, deadline=None, undo=None, outcome_of=(path, self.failure.attempts)
+        )
         try:
-            result = yield from Compute.of(key, self.step.call, again)
+            result = yield from Compute.of(key, self.step.call, repeat_options)
         except WorkflowFailed as failure:
             # Any other failure means that the step had no effect.
             return _without_result(undo, failure) if is_done(failure) else None
@@ -147,10 +149,10 @@ class CompensationFailed(WorkflowFailed):
     def __init__(self, steps: Iterable[TakeBack], cause: BaseException | None) -> None:
         self.steps = [step for step in steps if step.error is not None]
         self.cause = cause
-        told = "; ".join(f"`{step.path}` is not taken back: {step.error}" for step in self.steps)
+        summary = "; ".join(f"`{step.path}` is not taken back: {step.error}" for step in self.steps)
         super().__init__(
             "CompensationFailed",
-            told if cause is None else f"{_named(cause)}; then {told}",
+            summary if cause is None else f"{_describe(cause)}; then {summary}",
             {
                 "cause": None if cause is None else failure_of(cause),
                 "steps": {step.path: failure_of(step.error) for step in self.steps if step.error},
@@ -190,7 +192,7 @@ def remaining(error: BaseException | None, failed: Iterable[TakeBack]) -> BaseEx
     return CompensationFailed(alone, error) if alone else error
 
 
-def _named(cause: BaseException) -> str:
+def _describe(cause: BaseException) -> str:
     name, message, _ = map(str, failure_of(cause))
     return f"{name}: {message}" if message else name
 
@@ -258,7 +260,7 @@ class Saga(Effect[T], Generic[T]):
         if scopes is None:
             raise UsageError("a saga belongs inside a workflow")
         outer = scopes.undo
-        mine = scopes.undo = Undo(outer)
+        inner_saga = scopes.undo = Undo(outer)
         try:
             result = yield from self._body
         except (Exception, Cancelled) as error:
@@ -270,13 +272,13 @@ class Saga(Effect[T], Generic[T]):
                 except Cancelled as cancelled:
                     cause = cancelled
             scopes.undo = outer
-            yield from mine.run(cause)
+            yield from inner_saga.run(cause)
             if cause is not error:
                 raise cause from error
             raise
         scopes.undo = outer
         if outer is not None:
-            outer.entries.extend(mine.entries)
+            outer.entries.extend(inner_saga.entries)
         return result
 
 

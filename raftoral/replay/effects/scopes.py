@@ -53,8 +53,8 @@ class Scopes:
 
     def moved(self, to: Sequence[str]) -> list[str]:
         """Replace the open scopes with ``to``. Return the previous ones, so that the caller can restore them."""
-        before, self._open = self._open, list(to)
-        return before
+        previous, self._open = self._open, list(to)
+        return previous
 
     def within(self, key: str, segment: str) -> tuple[str, ...]:
         """Return the scopes for the branch with path segment ``segment`` in the group ``key``."""

@@ -63,10 +63,10 @@ class ReceiveSignal(Effect[T]):
 
         With a limit of zero or less, it only receives a signal that has already arrived.
         """
-        other: ReceiveSignal[T | None] = ReceiveSignal.__new__(ReceiveSignal)
-        other.name, other.kind, other.key = self.name, self.kind, self.key
-        other.within = as_span(limit)
-        return other
+        copy: ReceiveSignal[T | None] = ReceiveSignal.__new__(ReceiveSignal)
+        copy.name, copy.kind, copy.key = self.name, self.kind, self.key
+        copy.within = as_span(limit)
+        return copy
 
     def __repr__(self) -> str:
         return f"ReceiveSignal({self.name!r})"
@@ -133,9 +133,9 @@ class Callback(Effect["Pending[T]"], Generic[T]):
         return self._copy(self.within, positive(limit, "a heartbeat"))
 
     def _copy(self, within: timedelta | None, beat: timedelta | None) -> Callback[T]:
-        other: Callback[T] = Callback.__new__(Callback)
-        other.key, other.kind, other.within, other.beat = self.key, self.kind, within, beat
-        return other
+        copy: Callback[T] = Callback.__new__(Callback)
+        copy.key, copy.kind, copy.within, copy.beat = self.key, self.kind, within, beat
+        return copy
 
     def __repr__(self) -> str:
         return f"Callback({self.key!r})"
@@ -205,9 +205,9 @@ def renamed(effect: Effect[T], key: str) -> Effect[T]:
     if isinstance(effect, (Sleep, SleepUntil, Log, Now, Random, Uuid)):
         return cast("Effect[T]", replace(effect, key=key))
     if isinstance(effect, (ReceiveSignal, Update)):
-        other: Any = type(effect).__new__(type(effect))
+        copy: Any = type(effect).__new__(type(effect))
         for name in type(effect).__slots__:
-            setattr(other, name, getattr(effect, name))
-        other.key = key
-        return cast("Effect[T]", other)
+            setattr(copy, name, getattr(effect, name))
+        copy.key = key
+        return cast("Effect[T]", copy)
     raise UsageError(f"{effect!r} is named when it is made")

@@ -31,11 +31,11 @@ current_ticket: Final[ContextVar[Ticket | None]] = ContextVar("current_ticket", 
 class Ticket:
     """One request's slot in a lane, whether it is still waiting or already admitted."""
 
-    __slots__ = ("lane", "turn")
+    __slots__ = ("admitted", "lane")
 
     def __init__(self, lane: Lane) -> None:
         self.lane = lane
-        self.turn: asyncio.Future[None] | None = None
+        self.admitted: asyncio.Future[None] | None = None
 
     def release(self) -> None:
         """Release the slot. Idempotent."""
@@ -47,9 +47,8 @@ class Lane:
 
     def __init__(self, limit: int = ADMITTED_MAX) -> None:
         self._limit = limit
-        self._lock = (
-            threading.RLock()
-        )  # The garbage collector may release a dropped caller's ticket.
+        # The garbage collector may release a dropped caller's ticket.
+        self._lock = threading.RLock()
         self._admitted: set[Ticket] = set()
         self._waiting: OrderedDict[Ticket, None] = OrderedDict()
 
@@ -73,10 +72,10 @@ class Lane:
                     f"this node is overloaded: {self.waiting:,} requests are waiting. This one had no "
                     "effect; try again later, or at another node"
                 )
-            ticket.turn = asyncio.get_running_loop().create_future()
+            ticket.admitted = asyncio.get_running_loop().create_future()
             self._waiting[ticket] = None
         try:
-            await ticket.turn
+            await ticket.admitted
         except BaseException:
             ticket.release()
             raise
@@ -88,18 +87,18 @@ class Lane:
             self._waiting.pop(ticket, None)
             self._admitted.discard(ticket)
             while self._waiting and len(self._admitted) < self._limit:
-                following, _ = self._waiting.popitem(last=False)
-                assert following.turn is not None
+                oldest, _ = self._waiting.popitem(last=False)
+                assert oldest.admitted is not None
                 try:
-                    following.turn.get_loop().call_soon_threadsafe(_wake, following.turn)
+                    oldest.admitted.get_loop().call_soon_threadsafe(_wake, oldest.admitted)
                 except RuntimeError:
                     continue  # Its loop is closed.
-                self._admitted.add(following)
+                self._admitted.add(oldest)
 
 
-def _wake(turn: asyncio.Future[None]) -> None:
-    if not turn.done():
-        turn.set_result(None)
+def _wake(admitted: asyncio.Future[None]) -> None:
+    if not admitted.done():
+        admitted.set_result(None)
 
 
 def lanes(limit: int = ADMITTED_MAX) -> dict[str, Lane]:

@@ -42,11 +42,11 @@ class Encryption:
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
-        self._own: Sealer | None = None
+        self._sealer: Sealer | None = None
 
     def use(self, sealer: Sealer) -> None:
         """Install this node's codec, and redact values from log records until `close`."""
-        self._own = sealer
+        self._sealer = sealer
         for name in PRIVATE_LOGS:
             logging.getLogger(name).addFilter(self)
 
@@ -68,17 +68,20 @@ class Encryption:
     @property
     def is_on(self) -> bool:
         """Whether new runs must be encrypted."""
-        return self._own is not None or bool(management.codec_mark(self._routing.topology))
+        return self._sealer is not None or bool(management.codec_mark(self._routing.topology))
 
     def sealer(self) -> Sealer:
         """Return the cluster's codec. Raises `CodecFailed` if this node does not have it."""
-        own = self._own
-        if own is None or management.codec_mark(self._routing.topology) not in (b"", own.mark):
+        sealer = self._sealer
+        if sealer is None or management.codec_mark(self._routing.topology) not in (
+            b"",
+            sealer.mark,
+        ):
             raise CodecFailed(
                 f"the values of this cluster are encrypted, and node {self._routing.node} has "
-                f"{'no' if own is None else 'other'} keys; start it with --encryption and the cluster's key file"
+                f"{'no' if sealer is None else 'other'} keys; start it with --encryption and the cluster's key file"
             )
-        return own
+        return sealer
 
     async def agreed(self) -> Sealer:
         """Return `sealer` once the cluster has recorded it. Raises `Unavailable` during an unfinished upgrade."""
@@ -133,7 +136,7 @@ class Encryption:
         plain = sealer.plain_cells
         return {path: data if path in plain else sealer.bare(data) for path, data in cells.items()}
 
-    async def answer(self, handler: Callable[..., Awaitable[Any]], body: object) -> Any:
+    async def serve_private(self, handler: Callable[..., Awaitable[Any]], body: object) -> Any:
         """Handle one of `PRIVATE_CALLS`: decrypt its arguments, and return its outcome encrypted."""
         sealer = self.sealer()
         if sealed_in(body) is None:

@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-AGAIN_S: Final = 0.02
+RETRY_DELAY_S: Final = 0.02
 """The delay before retrying a proposal whose outcome is unknown."""
 
-ASK_S: Final = 2.0
+BROADCAST_TIMEOUT_S: Final = 2.0
 """How long `Routing.ask_all` waits for each node."""
 
-MOVING_S: Final = 0.05
+SLOT_MOVE_DELAY_S: Final = 0.05
 """The delay before retrying a proposal that a group rejected because the slot is moving."""
 
 
@@ -139,8 +139,8 @@ class Routing:
     def reachable_members(self, group: GroupId) -> list[NodeId]:
         """Return the other members of a group that this node is connected to."""
         connected = set(self._transport.connected())
-        told = management.placed(self.topology, group)
-        members = told[1] if told else management.groups(self.topology).get(group, [])
+        placement = management.placed(self.topology, group)
+        members = placement[1] if placement else management.groups(self.topology).get(group, [])
         return [node for node in members if node != self.node and node in connected]
 
     async def barrier(self, group: GroupId) -> None:
@@ -151,23 +151,23 @@ class Routing:
     async def propose(self, group: GroupId, command: bytes) -> Result:
         """Propose a command to a group and return its result. A refusal is raised as the corresponding error."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + self.timeout_s
+        deadline = loop.time() + self.timeout_s
         while True:
             try:
-                left = max(0.1, until - loop.time())
-                result = await self._host.propose(group, command, timeout=left)
+                remaining = max(0.1, deadline - loop.time())
+                result = await self._host.propose(group, command, timeout=remaining)
             except (NodeStopped, NoMajority):
                 raise
             except ProposalUnknown:
-                if loop.time() >= until:
+                if loop.time() >= deadline:
                     raise
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
                 continue
             if result[0] == "ok":
                 return result
-            if result[1] != "wrong_group" or loop.time() >= until:
+            if result[1] != "wrong_group" or loop.time() >= deadline:
                 raise refusal_of(result)
-            await asyncio.sleep(MOVING_S)
+            await asyncio.sleep(SLOT_MOVE_DELAY_S)
 
     async def say(self, run_id: RunId, command: bytes, by: str = "") -> Result:
         """Propose a command to a run's group, recording the requester ``by`` if the cluster's format allows it."""
@@ -180,79 +180,82 @@ class Routing:
         self, group: GroupId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
         """Call ``method`` on each reachable member of ``group`` until one is available. Raises that member's error."""
-        problem: RaftoralError = Unavailable(
+        last_error: RaftoralError = Unavailable(
             f"no member of group {group} can be reached; try again"
         )
         for member in self.reachable_members(group):
             try:
                 return await self.call(member, method, body, extra_s=extra_s)
             except Unavailable as error:
-                problem = error
-        raise problem
+                last_error = error
+        raise last_error
 
     async def ask_nodes(
-        self, ask: Callable[[NodeId, list[GroupId]], Awaitable[T]], groups: Iterable[GroupId]
+        self, fetch: Callable[[NodeId, list[GroupId]], Awaitable[T]], groups: Iterable[GroupId]
     ) -> list[T]:
-        """Call ``ask`` once for each of a small set of nodes that covers ``groups``, and return the results.
+        """Call ``fetch`` once for each of a small set of nodes that covers ``groups``, and return the results.
 
         This node serves the groups that it has replicas of. If a node is unavailable, other members of its groups
         are tried. Raises `Unavailable` if a group has no member left.
         """
-        answers: list[T] = []
-        silent: set[NodeId] = set()
-        left = list(groups)
-        while left:
-            asked = self._dealt(left, silent)
+        responses: list[T] = []
+        unavailable: set[NodeId] = set()
+        remaining = list(groups)
+        while remaining:
+            assigned = self._assign_groups(remaining, unavailable)
             found = await asyncio.gather(
-                *(ask(node, its) for node, its in asked.items()), return_exceptions=True
+                *(fetch(node, assigned_groups) for node, assigned_groups in assigned.items()),
+                return_exceptions=True,
             )
-            left = []
-            for (node, its), answer in zip(asked.items(), found, strict=True):
-                if isinstance(answer, Unavailable):
-                    silent.add(node)
-                    left += its
-                elif isinstance(answer, BaseException):
-                    raise answer
+            remaining = []
+            for (node, assigned_groups), response in zip(assigned.items(), found, strict=True):
+                if isinstance(response, Unavailable):
+                    unavailable.add(node)
+                    remaining += assigned_groups
+                elif isinstance(response, BaseException):
+                    raise response
                 else:
-                    answers.append(answer)
-        return answers
+                    responses.append(response)
+        return responses
 
     async def ask_all(
         self, method: str, here: Callable[..., Awaitable[Value]], body: list[Value]
     ) -> dict[NodeId, list[Any]]:
         """Call every node, and return the lists they respond with. Omits unresponsive nodes and older releases."""
 
-        async def ask(node: NodeId) -> Value:
+        async def fetch(node: NodeId) -> Value:
             if node == self.node:
                 return await here(*body)
-            async with asyncio.timeout(ASK_S):
+            async with asyncio.timeout(BROADCAST_TIMEOUT_S):
                 return await self.call(node, method, body)
 
         nodes = [each.id for each in management.nodes(self.topology)]
-        answers = await asyncio.gather(*map(ask, nodes), return_exceptions=True)
+        responses = await asyncio.gather(*map(fetch, nodes), return_exceptions=True)
         found = {}
-        for node, answer in zip(nodes, answers, strict=True):
-            if isinstance(answer, list):
-                found[node] = answer
-            elif not isinstance(answer, (RaftoralError, TimeoutError)):
-                raise cast("BaseException", answer)
+        for node, response in zip(nodes, responses, strict=True):
+            if isinstance(response, list):
+                found[node] = response
+            elif not isinstance(response, (RaftoralError, TimeoutError)):
+                raise cast("BaseException", response)
         return found
 
-    def _dealt(self, groups: Iterable[GroupId], silent: set[NodeId]) -> dict[NodeId, list[GroupId]]:
+    def _assign_groups(
+        self, groups: Iterable[GroupId], unavailable: set[NodeId]
+    ) -> dict[NodeId, list[GroupId]]:
         """Assign groups to members greedily, starting with the node that has the most unassigned groups."""
         members = {}
         for group in groups:
-            here = self.is_here(group) and self.node not in silent
-            members[group] = {self.node} if here else {*self.reachable_members(group)} - silent
+            here = self.is_here(group) and self.node not in unavailable
+            members[group] = {self.node} if here else {*self.reachable_members(group)} - unavailable
             if not members[group]:
                 raise Unavailable(f"no member of group {group} can be reached; try again")
-        dealt: dict[NodeId, list[GroupId]] = {}
+        assigned: dict[NodeId, list[GroupId]] = {}
         while members:
-            has = Counter(node for nodes in members.values() for node in nodes)
-            most = max(has, key=lambda node: (has[node], -node))
-            dealt[most] = [group for group, nodes in members.items() if most in nodes]
-            members = {group: nodes for group, nodes in members.items() if most not in nodes}
-        return dealt
+            counts = Counter(node for nodes in members.values() for node in nodes)
+            best = max(counts, key=lambda node: (counts[node], -node))
+            assigned[best] = [group for group, nodes in members.items() if best in nodes]
+            members = {group: nodes for group, nodes in members.items() if best not in nodes}
+        return assigned
 
     def check_here(self, groups: Iterable[GroupId]) -> None:
         """Raise `Unavailable` if this node has no replica of a group, so that the caller tries another member."""
@@ -267,18 +270,18 @@ class Routing:
 
         Raises `UnknownDefinition` if no reachable member has it.
         """
-        problem: RaftoralError | None = None
+        last_error: RaftoralError | None = None
         if self.is_here(group):
             try:
                 return await here()
             except (UnknownDefinition, Unavailable) as error:
-                problem = error
+                last_error = error
         for member in self.reachable_members(group):
             try:
                 return cast("T", await self.call(member, method, body))
             except (UnknownDefinition, Unavailable) as error:
-                problem = error
-        raise problem or Unavailable(f"no member of group {group} can be reached; try again")
+                last_error = error
+        raise last_error or Unavailable(f"no member of group {group} can be reached; try again")
 
     async def call(
         self, node: NodeId, method: str, body: list[Value], *, extra_s: float = 0.0
@@ -287,8 +290,8 @@ class Routing:
         if method in PRIVATE_CALLS and self.encryption.is_on:
             sealer = await self.encryption.agreed()
             sealed: Any = await sealer.seal(body)
-            answer = await self._transport.call(node, method, sealed, self.timeout_s + extra_s)
-            outcome = await sealer.open(answer)
+            response = await self._transport.call(node, method, sealed, self.timeout_s + extra_s)
+            outcome = await sealer.open(response)
             if outcome[0] != "ok":
                 _, code, message, *fields = outcome  # Releases up to 0.3 send no fields.
                 raise errors.from_fields(
@@ -310,7 +313,7 @@ class Routing:
 
         async def handle(_sender: NodeId, body: Value) -> Value:
             if method in PRIVATE_CALLS and (self.encryption.is_on or sealed_in(body)):
-                return cast("Value", await self.encryption.answer(handler, body))
+                return cast("Value", await self.encryption.serve_private(handler, body))
             if not isinstance(body, list):
                 raise UsageError("a request is a list of arguments")
             return await handler(*body)

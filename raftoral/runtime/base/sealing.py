@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 ENCRYPTED: Final = "encrypted"
 """Displayed in place of a value that cannot be decrypted."""
 
-CODEC_S: Final = 30.0
+CODEC_TIMEOUT_S: Final = 30.0
 """The timeout for encoding or decoding one value."""
 
 _FIELDS: Final = frozenset({"input", "value", "error", "details", "text", "answer"})
@@ -58,14 +58,14 @@ class Sealer:
     ) -> None:
         """Pass ``may_wait=False`` for a codec that never awaits, and so needs no timeout or task."""
         self._codec = codec
-        self._through = _through if may_wait else _locally
+        self._call_codec = _call_with_timeout if may_wait else _call_yielding
         self.plain_cells = plain_cells
         self.mark = self._digest(b"raftoral")
         """A fingerprint that is equal on all nodes with the same keys."""
         self.immediate = None if may_wait else copy(self)
         """A copy whose coroutines finish without an event loop, for a few values at a time."""
         if self.immediate is not None:
-            self.immediate._through = _at_once  # noqa: SLF001
+            self.immediate._call_codec = _call_inline  # noqa: SLF001
 
     def _digest(self, data: bytes) -> bytes:
         digest = self._codec.digest(bare(data) if is_tagged(data) else data)[:DIGEST_BYTES]
@@ -82,7 +82,7 @@ class Sealer:
         return await self._seal_packed(pack(value, floats=True, bytes_max=sys.maxsize))
 
     async def _seal_packed(self, data: bytes) -> Sealed:
-        return Sealed(self._digest(data), await self._through(self._codec.encode, data))
+        return Sealed(self._digest(data), await self._call_codec(self._codec.encode, data))
 
     async def seal_failure(self, failure: Any) -> list[Any]:
         """Encrypt a failure for storage. Its name and the details that a retry depends on stay readable."""
@@ -100,7 +100,7 @@ class Sealer:
         sealed = sealed_in(value)
         if sealed is None:
             return value
-        data = await self._through(self._codec.decode, sealed.data)
+        data = await self._call_codec(self._codec.decode, sealed.data)
         if not compare_digest(self._digest(data), sealed.digest):
             raise CodecFailed("the codec has decoded another value than was stored")
         return unpack_trusted(data)
@@ -111,8 +111,8 @@ class Sealer:
             # Fast path for the most common event: seal its call and result without decoding them.
             step, call, value, attempts = parts
             encode = self._codec.encode
-            call = pack_sealed(self._digest(call), await self._through(encode, call))
-            value = pack_sealed(self._digest(value), await self._through(encode, value))
+            call = pack_sealed(self._digest(call), await self._call_codec(encode, call))
+            value = pack_sealed(self._digest(value), await self._call_codec(encode, value))
             if sealed := history.encode_result(step, call, value, attempts):
                 return sealed
         event = history.decode(data)
@@ -161,22 +161,22 @@ def _failure_field(event: history.Event) -> str:
     return "answer" if isinstance(event, history.UpdateAnswered) else "value"
 
 
-async def _through(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
-    async def in_time(data: bytes) -> bytes:
-        async with asyncio.timeout(CODEC_S):
-            return await change(data)
+async def _call_with_timeout(transform: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+    async def with_timeout(data: bytes) -> bytes:
+        async with asyncio.timeout(CODEC_TIMEOUT_S):
+            return await transform(data)
 
-    return await _locally(in_time, data)
+    return await _call_yielding(with_timeout, data)
 
 
-async def _locally(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+async def _call_yielding(transform: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
     await asyncio.sleep(0)  # A long history must not delay heartbeats.
-    return await _at_once(change, data)
+    return await _call_inline(transform, data)
 
 
-async def _at_once(change: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+async def _call_inline(transform: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
     try:
-        return bytes(await change(data))
+        return bytes(await transform(data))
     except CodecFailed:
         raise
     except Exception as error:
@@ -197,8 +197,8 @@ def hidden_event(data: bytes) -> bytes:
     if not any(map(sealed_in, event)):
         return data
     fields = {name: hidden(value) for name, value in event._asdict().items()}
-    shaped = {"call": pack([ENCRYPTED, [], {}]), "input": [ENCRYPTED]}
-    fields |= {name: value for name, value in shaped.items() if name in fields}
+    placeholders = {"call": pack([ENCRYPTED, [], {}]), "input": [ENCRYPTED]}
+    fields |= {name: value for name, value in placeholders.items() if name in fields}
     return history.encode(type(event)(**fields))
 
 

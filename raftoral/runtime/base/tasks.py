@@ -28,15 +28,15 @@ class BackgroundTasks:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._busy: dict[tuple[GroupId, str], asyncio.Task[None]] = {}
+        self._running: dict[tuple[GroupId, str], asyncio.Task[None]] = {}
         self.ended = 0
         """The number of tasks that have finished, successfully or not."""
 
-    def propose(self, group: GroupId, what: str, command: bytes) -> None:
+    def propose(self, group: GroupId, name: str, command: bytes) -> None:
         """Propose a command to a group in the background."""
-        self.once(group, what, lambda: self._host.propose(group, command, timeout=2.0))
+        self.once(group, name, lambda: self._host.propose(group, command, timeout=2.0))
 
-    def propose_now(self, group: GroupId, what: str, command: bytes) -> None:
+    def propose_now(self, group: GroupId, name: str, command: bytes) -> None:
         """Like `propose`, but without retries, for a command that may soon be outdated."""
 
         async def submit() -> None:
@@ -44,7 +44,7 @@ class BackgroundTasks:
             self._host.submit(group, command, 2.0, telling(outcome))
             await outcome
 
-        self.once(group, what, submit)
+        self.once(group, name, submit)
 
     def change(self, group: GroupId, change: ConfChange) -> None:
         """Propose a membership change, unless one is already in flight for the group."""
@@ -53,31 +53,31 @@ class BackgroundTasks:
         )
 
     def once(
-        self, group: GroupId, what: str, work: Callable[[], Coroutine[object, object, object]]
+        self, group: GroupId, name: str, work: Callable[[], Coroutine[object, object, object]]
     ) -> None:
         """Start a task, unless one with the same group and name is still running."""
-        key = (group, what)
-        if key in self._busy:
+        key = (group, name)
+        if key in self._running:
             return
-        task = asyncio.get_running_loop().create_task(_quietly(what, work()))
-        self._busy[key] = task
+        task = asyncio.get_running_loop().create_task(_log_failure(name, work()))
+        self._running[key] = task
         task.add_done_callback(lambda _: self._end(key))
 
     def _end(self, key: tuple[GroupId, str]) -> None:
-        self._busy.pop(key, None)
+        self._running.pop(key, None)
         self.ended += 1
 
     def close(self) -> None:
         """Cancel all running tasks."""
-        for task in list(self._busy.values()):
+        for task in list(self._running.values()):
             task.cancel()
 
 
-async def _quietly(what: str, work: Coroutine[object, object, object]) -> None:
+async def _log_failure(name: str, work: Coroutine[object, object, object]) -> None:
     """Await ``work``, and only log its failure: a later tick repeats it."""
     try:
         await work
     except Unavailable as error:
-        log.debug("%s: %s", what, error)
+        log.debug("%s: %s", name, error)
     except RaftoralError as error:
-        log.warning("%s: %s", what, error)
+        log.warning("%s: %s", name, error)

@@ -42,21 +42,21 @@ class ForkService:
         again has no effect. With ``new_keys``, no attempt reuses an earlier idempotency key. Raises `UsageError`
         if the retry would not attempt any step.
         """
-        chosen = runs.check_known_id(run_id)
-        run = await self.lookup.show(chosen)
+        checked_id = runs.check_known_id(run_id)
+        run = await self.lookup.show(checked_id)
         generation = run.generation if generation is None else generation
-        if generation == run.generation and (why := await self._why_futile(run)):
-            raise UsageError(f"a retry would end run {run.id} the same way: {why}")
+        if generation == run.generation and (reason := await self._futile_reason(run)):
+            raise UsageError(f"a retry would end run {run.id} the same way: {reason}")
         routing = self.starts.routing
-        routing.check_room(routing.group_of(chosen))
-        command = RetryRun(chosen, generation, new_keys, self._is_thorough()).encode()
-        result = await routing.say(chosen, command, by)
+        routing.check_room(routing.group_of(checked_id))
+        command = RetryRun(checked_id, generation, new_keys, self._is_thorough()).encode()
+        result = await routing.say(checked_id, command, by)
         return int(result[2])
 
     def _is_thorough(self) -> bool:
         return self.starts.routing.supports("retry.thorough")
 
-    async def _why_futile(self, run: RunView) -> str:
+    async def _futile_reason(self, run: RunView) -> str:
         """Explain why a retry cannot change the outcome, and what to do instead. Return "" if a retry may help."""
         if run.status != runs.FAILED:
             return ""
@@ -71,22 +71,22 @@ class ForkService:
         if not cut.dropped:
             return _advice(run.id, events, is_upgraded=self._is_thorough())
         children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
-        why = ""
+        reason = ""
         for event in (events[at] for at in sorted(cut.causes)):
             if not isinstance(event, ChildEnded):
                 return ""
-            if not (why := await self._why_futile_in(children[event.path])):
+            if not (reason := await self._child_futile_reason(children[event.path])):
                 return ""
-        return why
+        return reason
 
-    async def _why_futile_in(self, child: str) -> str:
+    async def _child_futile_reason(self, child: str) -> str:
         try:
-            why = await self._why_futile(await self.lookup.show(child))
+            reason = await self._futile_reason(await self.lookup.show(child))
         except (UnknownRun, ResultExpired):
             return ""
         except UsageError as refusal:
-            why = str(refusal)
-        return why and f"its child {child} would fail again: {why}"
+            reason = str(refusal)
+        return reason and f"its child {child} would fail again: {reason}"
 
     async def fork(self, source_id: str, position: int, run_id: str, version: int | None) -> RunId:
         """Start a run from the first ``position`` events of another run, and return its id.
@@ -95,11 +95,11 @@ class ForkService:
         """
         source, events, times = await self.histories.beginning(source_id, position)
         definition = await self.starts.definitions.find(source.name, version or source.version)
-        chosen = runs.check_run_id(run_id)
+        checked_id = runs.check_run_id(run_id)
         routing = self.starts.routing
-        routing.check_room(routing.group_of(chosen))
+        routing.check_room(routing.group_of(checked_id))
         command = Adopt(
-            chosen,
+            checked_id,
             RunId(source.id),
             Position(position),
             source.generation,
@@ -113,18 +113,18 @@ class ForkService:
             *self.starts.retention(definition),
             renews=self._is_thorough(),
         )
-        await routing.propose(routing.group_of(chosen), command.encode())
-        return chosen
+        await routing.propose(routing.group_of(checked_id), command.encode())
+        return checked_id
 
 
 def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
     """Return advice for a run that was failed by its own code instead of by a step."""
     failures = [(at, each) for at, each in enumerate(events) if causes.is_failure(each)]
-    anew = "the policy `retry_failed` starts it anew"
+    restart_hint = "the policy `retry_failed` starts it anew"
     if not failures:
         return (
             "the workflow itself failed it, and no step did. `raftoral fork` continues from an earlier "
-            f"event, also with another version; {anew}"
+            f"event, also with another version; {restart_hint}"
         )
     path = failures[-1][1].path
     first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
@@ -133,5 +133,5 @@ def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
     )
     return (
         f"the workflow caught the failure of `{path}` and went on. `raftoral fork {quote(run_id)} --at "
-        f"{first}` starts another run that attempts this step again; {anew}.{upgrade}"
+        f"{first}` starts another run that attempts this step again; {restart_hint}.{upgrade}"
     )

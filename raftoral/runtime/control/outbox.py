@@ -60,14 +60,14 @@ BATCH_MAX: Final = 64
 
 BATCH_BYTES_MAX: Final = 384 * 1024
 
-PAUSE_FIRST_S: Final = 0.05
-PAUSE_MAX_S: Final = 5.0
+RETRY_FIRST_S: Final = 0.05
+RETRY_MAX_S: Final = 5.0
 """The initial and maximum delay before retrying a group that did not accept its messages."""
 
-SETTLED_S: Final = 1.0
+LOW_MARK_INTERVAL_S: Final = 1.0
 """The interval at which receivers are sent the low-water mark, once all their messages are done."""
 
-LATER: Final = frozenset({"wrong_group", "unavailable"})
+RETRYABLE_CODES: Final = frozenset({"wrong_group", "unavailable"})
 """Refusal codes after which a message is delivered again."""
 
 
@@ -111,10 +111,10 @@ class _Outbox:
         self._seen = 0
         self._lanes: dict[GroupId, _Lane] = {}
         last = outbox.last(routing.state(group))
-        self._untold = dict.fromkeys(routing.groups(), last) if last else {}
+        self._unreported = dict.fromkeys(routing.groups(), last) if last else {}
         """The last message number for each receiver that has not yet been sent a higher low-water mark."""
         self._has_grown = asyncio.Event()
-        self._telling = asyncio.get_running_loop().create_task(self._tell())
+        self._reporter = asyncio.get_running_loop().create_task(self._report_low_mark())
 
     def grew(self) -> None:
         """Assign each new message to its lane."""
@@ -123,7 +123,7 @@ class _Outbox:
             try:
                 self.put(number, message)
             except Unavailable:
-                return  # Group 0 is not loaded yet after a start. `_tell` tries again.
+                return  # Group 0 is not loaded yet after a start. `_report_low_mark` tries again.
             self._seen = number
 
     def put(self, number: int, message: Message) -> None:
@@ -132,7 +132,7 @@ class _Outbox:
         if to not in self._lanes:
             self._lanes[to] = _Lane(self, to)
         self._lanes[to].put(number)
-        self._untold[to] = max(number, self._untold.get(to, 0))
+        self._unreported[to] = max(number, self._unreported.get(to, 0))
         self._has_grown.set()
 
     def low(self) -> int:
@@ -141,27 +141,27 @@ class _Outbox:
 
     def close(self) -> None:
         """Cancel all deliveries."""
-        self._telling.cancel()
+        self._reporter.cancel()
         for lane in self._lanes.values():
             lane.close()
 
-    def lane_is_empty(self, to: GroupId) -> None:
+    def remove_lane(self, to: GroupId) -> None:
         """Remove a lane that has delivered all its messages."""
         del self._lanes[to]
 
-    async def _tell(self) -> None:
+    async def _report_low_mark(self) -> None:
         """Send the low-water mark to receivers when no further message will carry it.
 
         Also retry the messages whose target group was unknown when they were added.
         """
         while True:
-            if not self._untold:
+            if not self._unreported:
                 await self._has_grown.wait()
-            await asyncio.sleep(SETTLED_S)
+            await asyncio.sleep(LOW_MARK_INTERVAL_S)
             self._has_grown.clear()
             self.grew()
-            low = self.low() if self._untold else 0
-            for to, last in sorted(self._untold.items()):
+            low = self.low() if self._unreported else 0
+            for to, last in sorted(self._unreported.items()):
                 if low <= last:
                     continue
                 try:
@@ -169,8 +169,8 @@ class _Outbox:
                 except RaftoralError as error:
                     log.debug("group %d is not told that all is done: %s", to, error)
                     continue
-                if self._untold.get(to) == last:
-                    del self._untold[to]
+                if self._unreported.get(to) == last:
+                    del self._unreported[to]
 
 
 class _Lane:
@@ -180,7 +180,7 @@ class _Lane:
         self._source = source
         self._to = to
         self._waiting: dict[int, None] = {}
-        self._task = asyncio.get_running_loop().create_task(self._carry_all())
+        self._task = asyncio.get_running_loop().create_task(self._send_all())
 
     def put(self, number: int) -> None:
         """Queue a message for delivery."""
@@ -190,46 +190,50 @@ class _Lane:
         """Cancel the delivery task."""
         self._task.cancel()
 
-    async def _carry_all(self) -> None:
+    async def _send_all(self) -> None:
         """Deliver batches until the lane is empty, retrying failures with backoff."""
-        pause_s = PAUSE_FIRST_S
+        delay_s = RETRY_FIRST_S
         while self._waiting:
             try:
-                await self._carry()
-                pause_s = PAUSE_FIRST_S
+                await self._send_batch()
+                delay_s = RETRY_FIRST_S
             except Exception as error:
-                about = (len(self._waiting), self._source.group, self._to, error)
-                if isinstance(error, CodecFailed) and pause_s == PAUSE_FIRST_S:
-                    log.warning("%d messages of group %d to group %d wait: %s", *about)
+                args = (len(self._waiting), self._source.group, self._to, error)
+                if isinstance(error, CodecFailed) and delay_s == RETRY_FIRST_S:
+                    log.warning("%d messages of group %d to group %d wait: %s", *args)
                 elif isinstance(error, Unavailable):
-                    log.debug("%d messages of group %d to group %d wait: %s", *about)
+                    log.debug("%d messages of group %d to group %d wait: %s", *args)
                 else:
-                    log.exception("%d messages of group %d to group %d wait: %s", *about)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, PAUSE_MAX_S)
-        self._source.lane_is_empty(self._to)
+                    log.exception("%d messages of group %d to group %d wait: %s", *args)
+                await asyncio.sleep(delay_s)
+                delay_s = min(2 * delay_s, RETRY_MAX_S)
+        self._source.remove_lane(self._to)
 
-    async def _carry(self) -> None:
+    async def _send_batch(self) -> None:
         """Deliver one batch, and mark the messages that have a final response as done."""
         batch = dict(self._batch())
-        orders = await asyncio.gather(*(self._order(*each) for each in batch.items()))
-        sent = [each for each in orders if isinstance(each, Delivered)]
-        settled = [each for each in orders if isinstance(each, _Settled)]
-        for order, answer in zip(sent, await self._deliver(sent), strict=True):
-            if answer[0] == "ok":
-                joined = answer[1] == "joined"
-                settled.append(_Settled(order.number, [NotBegun(order.number)] if joined else []))
-            elif answer[1] not in LATER:
-                settled.append(_refused(order.number, batch[order.number], refusal_of(answer)))
-        await self._acknowledge(settled)
-        for each in settled:
+        deliveries = await asyncio.gather(*(self._prepare(*each) for each in batch.items()))
+        sent = [each for each in deliveries if isinstance(each, Delivered)]
+        finished = [each for each in deliveries if isinstance(each, _Finished)]
+        for delivery, response in zip(sent, await self._deliver(sent), strict=True):
+            if response[0] == "ok":
+                joined = response[1] == "joined"
+                finished.append(
+                    _Finished(delivery.number, [NotBegun(delivery.number)] if joined else [])
+                )
+            elif response[1] not in RETRYABLE_CODES:
+                finished.append(
+                    _refused(delivery.number, batch[delivery.number], refusal_of(response))
+                )
+        await self._acknowledge(finished)
+        for each in finished:
             del self._waiting[each.number]
             del batch[each.number]
         for number, message in batch.items():
             # It may belong to another lane by now: slots move.
             del self._waiting[number]
             self._source.put(number, message)
-        if not settled and batch:
+        if not finished and batch:
             raise Unavailable("it takes none of them just now")
 
     def _batch(self) -> list[tuple[int, Message]]:
@@ -248,7 +252,7 @@ class _Lane:
             batch.append(found)
         return batch
 
-    async def _order(self, number: int, message: Message) -> Delivered | _Settled:
+    async def _prepare(self, number: int, message: Message) -> Delivered | _Finished:
         """Return the command that delivers a message, or its outcome if that is known without delivering it."""
         match message:
             case Say(command=command):
@@ -260,17 +264,17 @@ class _Lane:
             case _:
                 assert_never(message)
 
-    async def _begin(self, number: int, begin: Begin) -> Delivered | _Settled:
-        given = unpack(begin.input)
-        encrypted = sealed_in(given) is not None
+    async def _begin(self, number: int, begin: Begin) -> Delivered | _Finished:
+        run_input = unpack(begin.input)
+        encrypted = sealed_in(run_input) is not None
         if encrypted:
-            given = await self._source.routing.encryption.open(given)
+            run_input = await self._source.routing.encryption.open(run_input)
         try:
             start = await self._source.starts.command(
                 begin.run_id,
                 begin.name,
                 begin.version or None,
-                given,
+                run_input,
                 policy=begin.policy,
                 parent=begin.parent,
             )
@@ -282,51 +286,53 @@ class _Lane:
             raise
         except RaftoralError as error:
             # An earlier delivery may have succeeded while another version was the newest.
-            if await self._is_there(begin.run_id):
-                return _Settled(number)
+            if await self._exists(begin.run_id):
+                return _Finished(number)
             if encrypted and isinstance(error, InvalidInput):
                 return _refused(number, begin, InvalidInput(f"its input does not fit; {WITHHELD}"))
             return _refused(number, begin, error)
         start = replace(start, restored=begin.restored)
         return Delivered(self._source.group, number, self._source.low(), start.encode())
 
-    async def _is_there(self, run_id: RunId) -> bool:
+    async def _exists(self, run_id: RunId) -> bool:
         try:
             await self._source.lookup.show(run_id)
         except (UnknownRun, ResultExpired):
             return False
         return True
 
-    async def _deliver(self, orders: list[Delivered]) -> list[Result]:
-        if not orders:
+    async def _deliver(self, deliveries: list[Delivered]) -> list[Result]:
+        if not deliveries:
             return []
-        many = Many([order.encode() for order in orders])
+        many = Many([delivery.encode() for delivery in deliveries])
         result = await self._source.routing.propose(self._to, many.encode())
-        answers: list[Result] = result[1]
-        return answers
+        results: list[Result] = result[1]
+        return results
 
-    async def _acknowledge(self, settled: list[_Settled]) -> None:
-        if settled:
-            done = OutboxDone([each.number for each in settled]).encode()
-            news = [command.encode() for each in settled for command in each.news]
-            await self._source.routing.propose(self._source.group, Many([*news, done]).encode())
+    async def _acknowledge(self, finished: list[_Finished]) -> None:
+        if finished:
+            done = OutboxDone([each.number for each in finished]).encode()
+            follow_ups = [command.encode() for each in finished for command in each.follow_ups]
+            await self._source.routing.propose(
+                self._source.group, Many([*follow_ups, done]).encode()
+            )
 
 
-class _Settled(NamedTuple):
+class _Finished(NamedTuple):
     """A message that needs no further delivery, and the follow-up commands for the sending group."""
 
     number: int
-    news: Sequence[Command] = ()
+    follow_ups: Sequence[Command] = ()
 
 
-def _refused(number: int, message: Message, error: RaftoralError) -> _Settled:
+def _refused(number: int, message: Message, error: RaftoralError) -> _Finished:
     """Return the outcome of a message that its receiver has rejected permanently."""
     if isinstance(message, Say):
         log.debug("message %d is of no use to %s: %s", number, message.to, error)
-        return _Settled(number)
+        return _Finished(number)
     log.warning("run %s cannot start: %s", message.run_id, error)
-    news = children.refusal(message, failure_of(error))
-    return _Settled(number, [NotBegun(number), *([] if news is None else [news])])
+    follow_ups = children.refusal(message, failure_of(error))
+    return _Finished(number, [NotBegun(number), *([] if follow_ups is None else [follow_ups])])
 
 
 def _size(message: Message) -> int:
@@ -334,7 +340,7 @@ def _size(message: Message) -> int:
     match message:
         case Say(command=command):
             return len(command) + 100
-        case Begin(input=given, parent=parent):
-            return len(given) + len(parent) + 500
+        case Begin(input=run_input, parent=parent):
+            return len(run_input) + len(parent) + 500
         case _:
             assert_never(message)

@@ -57,23 +57,25 @@ class Queries:
         The result is as recent as the responding member's state. With ``consistent``, it is at least as recent as
         every earlier response to any caller. Raises `UnknownQuery`, `UnknownRun` or `QueryFailed`.
         """
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         return await self._routing.ask_with_code(
             group,
-            lambda: self._answer(group, chosen, name, consistent=consistent),
+            lambda: self._evaluate(group, checked_id, name, consistent=consistent),
             "run.query",
-            [chosen, name, consistent],
+            [checked_id, name, consistent],
         )
 
     async def _serve_query(self, run_id: str, name: str, consistent: bool) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             raise Unavailable(f"group {group} is not on this node")
-        return await self._answer(group, chosen, name, consistent=consistent)
+        return await self._evaluate(group, checked_id, name, consistent=consistent)
 
-    async def _answer(self, group: GroupId, run_id: RunId, name: str, *, consistent: bool) -> Value:
+    async def _evaluate(
+        self, group: GroupId, run_id: RunId, name: str, *, consistent: bool
+    ) -> Value:
         find = self._lookup.find_latest if consistent else self._lookup.find
         run = await find(group, run_id)
         if run.behind == "":
@@ -87,19 +89,19 @@ class Queries:
             cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
         try:
             with self._watchdog:
-                answer = self._loader.answer(definition, name, cells, rules)
+                result = self._loader.answer(definition, name, cells, rules)
         except StepTooLong:
             raise QueryFailed(
                 f"query {name} of {definition} computes for more than {self._watchdog.limit_s:g} s; "
                 "keep what it shows in a cell"
             ) from None
         try:
-            pack(answer, floats=True)
+            pack(result, floats=True)
         except (InvalidInput, LimitExceeded) as error:
             raise QueryFailed(f"the answer of query {name} of {definition}").quoting(
                 str(error)
             ) from None
-        return answer
+        return result
 
     def _cells(self, group: GroupId, run_id: RunId) -> dict[str, Value]:
         """Return a run's committed checkpoints by path, each with the value of its last `CellSet`."""

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-class Answer(NamedTuple):
+class UpdateOutcome(NamedTuple):
     """The outcome of an update: the handler's response, or the failure that rejected it."""
 
     ok: bool
@@ -89,7 +89,7 @@ class Requests:
         self._lookup = lookup
         self._subscriptions = subscriptions
         self._unique = unique
-        routing.serve("run.answer", self._serve_answer)
+        routing.serve("run.answer", self._serve_update_outcome)
         routing.serve("run.check", self._serve_check)
         routing.serve("run.input", starts.check_here)
 
@@ -114,8 +114,8 @@ class Requests:
         Raises `RunConflict` if the id belongs to a different run, and `DefinitionRefused` if ``code`` differs
         from the deployed code.
         """
-        chosen = runs.check_run_id(run_id if run_id is not None else f"{name}-{self._unique()}")
-        self._routing.check_room(self._routing.group_of(chosen))
+        checked_id = runs.check_run_id(run_id if run_id is not None else f"{name}-{self._unique()}")
+        self._routing.check_room(self._routing.group_of(checked_id))
         request = request or self._unique()
 
         if self._starts.rules() is not CURRENT:
@@ -123,49 +123,51 @@ class Requests:
 
         async def begin(version: int | None, rules: Rules | None = None) -> None:
             command = await self._starts.command(
-                chosen, name, version, given, policy=policy, request=request, rules=rules
+                checked_id, name, version, given, policy=policy, request=request, rules=rules
             )
             if place is not None:
                 queue, key, priority, _ = place
                 command = replace(command, queue=queue, key=key, priority=priority)
             conflict = self._starts.conflict(command, code)
-            if conflict and await self._known(chosen) is None:
+            if conflict and await self._find(checked_id) is None:
                 raise DefinitionRefused(conflict)
             await self._start(command)
 
         try:
             await begin(version)
         except (RunConflict, InvalidInput) as error:
-            known = await self._known(chosen) if await self._is_kept(chosen) else None
-            if known is not None and known.name == name:
+            existing = await self._find(checked_id) if await self._is_retained(checked_id) else None
+            if existing is not None and existing.name == name:
                 # This may repeat the same start: another version or other rules store the input differently.
                 joins = policy == JOIN or isinstance(error, RunConflict)
-                rules = await self._starts.rules_for(chosen) if joins else None
+                rules = await self._starts.rules_for(checked_id) if joins else None
                 with suppress(RunConflict, InvalidInput):
-                    await begin(version or known.version, rules)
-                    return chosen
+                    await begin(version or existing.version, rules)
+                    return checked_id
             raise
-        return chosen
+        return checked_id
 
     async def _start(self, command: StartRun) -> None:
         run_id, encryption = command.run_id, self._routing.encryption
         if encryption.is_on:
             sealed = replace(command, input=await encryption.seal(command.input))
             try:
-                await self._say(run_id, sealed)
+                await self._propose(run_id, sealed)
                 return
             except RunConflict:
                 # A run that predates the encryption is joined by comparing its plaintext input.
-                known = (
-                    await self._lookup.plain_input(run_id) if await self._is_kept(run_id) else b""
+                existing = (
+                    await self._lookup.plain_input(run_id)
+                    if await self._is_retained(run_id)
+                    else b""
                 )
-                if known != sha256(bare(command.input)).digest():
+                if existing != sha256(bare(command.input)).digest():
                     raise
-        await self._say(run_id, command)
+        await self._propose(run_id, command)
 
-    async def _is_kept(self, run_id: RunId) -> bool:
+    async def _is_retained(self, run_id: RunId) -> bool:
         try:
-            return await self._known(run_id) is not None
+            return await self._find(run_id) is not None
         except ResultExpired:
             return False
 
@@ -174,14 +176,13 @@ class Requests:
         encryption = self._routing.encryption
         if not encryption.is_on:
             return data
-        with suppress(
-            UnknownRun, ResultExpired
-        ):  # The group then rejects the command with its own error.
+        # The group then rejects the command with its own error.
+        with suppress(UnknownRun, ResultExpired):
             if await self._lookup.plain_input(run_id):
                 return data
         return await encryption.seal(data, failure=failure)
 
-    async def _known(self, run_id: RunId) -> RunView | None:
+    async def _find(self, run_id: RunId) -> RunView | None:
         try:
             return await self._lookup.show(run_id)
         except UnknownRun:
@@ -192,51 +193,57 @@ class Requests:
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
         """Request the cancellation of a run."""
-        chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Cancel(chosen, reason, request or self._unique()), by)
+        checked_id = runs.check_known_id(run_id)
+        await self._propose(checked_id, Cancel(checked_id, reason, request or self._unique()), by)
 
     async def terminate(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
         """End a run immediately, without cleanup."""
-        chosen = runs.check_known_id(run_id)
-        await self._say(chosen, Terminate(chosen, reason, request or self._unique()), by)
+        checked_id = runs.check_known_id(run_id)
+        await self._propose(
+            checked_id, Terminate(checked_id, reason, request or self._unique()), by
+        )
 
     async def skip(
         self, run_id: str, step: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
         """Abandon a compensation that will never succeed."""
-        chosen = runs.check_known_id(run_id)
-        await self._say(chosen, SkipStep(chosen, step, reason, request or self._unique()), by)
+        checked_id = runs.check_known_id(run_id)
+        await self._propose(
+            checked_id, SkipStep(checked_id, step, reason, request or self._unique()), by
+        )
 
     async def pause(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
         """Pause a run, so that it starts no more steps."""
-        chosen = runs.check_known_id(run_id)
+        checked_id = runs.check_known_id(run_id)
         separate = self._routing.supports("pause.separate")
-        if not separate and (queue := (await self._lookup.show(chosen)).queue):
+        if not separate and (queue := (await self._lookup.show(checked_id)).queue):
             raise UsageError(
                 f"run {run_id} waits in queue {queue}, and cannot be paused there until the upgrade is "
                 "finished; `raftoral upgrade` shows what is missing"
             )
-        await self._say(chosen, Pause(chosen, reason, request or self._unique(), separate), by)
+        await self._propose(
+            checked_id, Pause(checked_id, reason, request or self._unique(), separate), by
+        )
 
     async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
         """Resume a paused or parked run."""
-        chosen = runs.check_known_id(run_id)
-        result = await self._say(chosen, Resume(chosen, request or self._unique()), by)
+        checked_id = runs.check_known_id(run_id)
+        result = await self._propose(checked_id, Resume(checked_id, request or self._unique()), by)
         if result[1] == runs.PARKED:
-            await self._offer(chosen)
+            await self._offer_to_members(checked_id)
 
-    async def _offer(self, run_id: RunId) -> None:
+    async def _offer_to_members(self, run_id: RunId) -> None:
         """Offer an ownerless run to the members again, after all of them have refused it."""
         run = await self._lookup.show(run_id)
         if run.owner or run.ended:
             return
         for member in self._routing.members(self._routing.group_of(run_id)):
             with suppress(InvalidInput):  # Stale: that member is down, or the run now has an owner.
-                await self._say(run_id, HandOver(run_id, Epoch(run.epoch), "", member))
+                await self._propose(run_id, HandOver(run_id, Epoch(run.epoch), "", member))
                 return
 
     # -------------------------------------------------------------- signals and updates
@@ -247,11 +254,11 @@ class Requests:
 
         Raises `InvalidInput` if the workflow accepts no signal with this name, or the payload has the wrong type.
         """
-        chosen = runs.check_known_id(run_id)
-        self._routing.check_room(self._routing.group_of(chosen))
-        mark = signal_id or self._unique()
-        data = await self._checked_payload(chosen, "signal", name, payload)
-        await self._say(chosen, Signal(chosen, name, mark, data), by)
+        checked_id = runs.check_known_id(run_id)
+        self._routing.check_room(self._routing.group_of(checked_id))
+        message_id = signal_id or self._unique()
+        data = await self._checked_payload(checked_id, "signal", name, payload)
+        await self._propose(checked_id, Signal(checked_id, name, message_id, data), by)
 
     async def update(
         self,
@@ -268,26 +275,32 @@ class Requests:
         the run ends before receiving it. Raises `TimeoutError` after ``timeout`` seconds; the caller can then
         retry with the same id.
         """
-        chosen = runs.check_known_id(run_id)
-        self._routing.check_room(self._routing.group_of(chosen))
-        mark = update_id or self._unique()
-        data = await self._checked_payload(chosen, "update", name, payload)
-        result = await self._say(chosen, Update(chosen, name, mark, data), by)
+        checked_id = runs.check_known_id(run_id)
+        self._routing.check_room(self._routing.group_of(checked_id))
+        message_id = update_id or self._unique()
+        data = await self._checked_payload(checked_id, "update", name, payload)
+        result = await self._propose(checked_id, Update(checked_id, name, message_id, data), by)
         release_early()
         if result[1] == "answered":
-            return _told(Answer(result[2], await self._routing.encryption.open(unpack(result[3]))))
-        group = self._routing.group_of(chosen)
-        answer = await self._subscriptions.until(
-            Topic(group, chosen, STEPS), lambda: self._answer(group, chosen, mark), timeout
+            return _result_of(
+                UpdateOutcome(result[2], await self._routing.encryption.open(unpack(result[3])))
+            )
+        group = self._routing.group_of(checked_id)
+        outcome = await self._subscriptions.until(
+            Topic(group, checked_id, STEPS),
+            lambda: self._update_outcome(group, checked_id, message_id),
+            timeout,
         )
-        if answer is None:
+        if outcome is None:
             raise TimeoutError(
-                f"run {run_id} has not answered update {mark} within {timeout} s; "
+                f"run {run_id} has not answered update {message_id} within {timeout} s; "
                 "ask again with the same id"
             )
-        return _told(Answer(answer.ok, await self._routing.encryption.open(answer.value)))
+        return _result_of(
+            UpdateOutcome(outcome.ok, await self._routing.encryption.open(outcome.value))
+        )
 
-    async def _checked_payload(self, run_id: RunId, noun: str, name: str, payload: object) -> bytes:
+    async def _checked_payload(self, run_id: RunId, kind: str, name: str, payload: object) -> bytes:
         """Validate and pack the payload of a signal, update or callback. Raises `InvalidInput` if it is invalid.
 
         A member that has the workflow's code validates it. If none is reachable, the payload is accepted
@@ -298,37 +311,41 @@ class Requests:
         try:
             checked = await self._routing.ask_with_code(
                 group,
-                lambda: self._check(group, run_id, noun, name, plain),
+                lambda: self._check(group, run_id, kind, name, plain),
                 "run.check",
-                [run_id, noun, name, plain],
+                [run_id, kind, name, plain],
             )
         except UnknownDefinition:
             checked = plain
         return await self._stored(run_id, pack_value(checked))
 
     async def _check(
-        self, group: GroupId, run_id: RunId, noun: str, name: str, payload: Value
+        self, group: GroupId, run_id: RunId, kind: str, name: str, payload: Value
     ) -> Value:
         run = await self._lookup.find(group, run_id)
         definition = await self._starts.definitions.of_run(run)
         rules = self._lookup.rules_of(group, run)
-        return self._starts.loader.checked_mail(definition, noun, name, payload, rules)
+        return self._starts.loader.checked_mail(definition, kind, name, payload, rules)
 
-    async def _serve_check(self, run_id: str, noun: str, name: str, payload: Value) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+    async def _serve_check(self, run_id: str, kind: str, name: str, payload: Value) -> Value:
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             raise Unavailable(f"group {group} is not on this node")
-        return await self._check(group, chosen, noun, name, payload)
+        return await self._check(group, checked_id, kind, name, payload)
 
-    async def _answer(self, group: GroupId, run_id: RunId, update_id: str) -> Answer | None:
+    async def _update_outcome(
+        self, group: GroupId, run_id: RunId, update_id: str
+    ) -> UpdateOutcome | None:
         """Return the response to an update, or None if there is none yet."""
         if not self._routing.is_here(group):
-            there = await self._routing.ask(group, "run.answer", [run_id, update_id])
-            return None if there is None else Answer(*cast("tuple[bool, Value]", there))
-        told = mail.answer_of(self._routing.state(group), run_id, update_id)
-        if told is not None:
-            return Answer(*told)
+            response = await self._routing.ask(group, "run.answer", [run_id, update_id])
+            return (
+                None if response is None else UpdateOutcome(*cast("tuple[bool, Value]", response))
+            )
+        stored = mail.answer_of(self._routing.state(group), run_id, update_id)
+        if stored is not None:
+            return UpdateOutcome(*stored)
         run = await self._lookup.find(group, run_id)
         if not run.live:
             run = await self._lookup.find_latest(group, run_id)
@@ -336,12 +353,12 @@ class Requests:
             raise RunEnded(f"run {run_id} is {run.status}; it ended without answering the update")
         return None
 
-    async def _serve_answer(self, run_id: str, update_id: str) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
-        await self._lookup.find_latest(group, chosen)
-        answer = await self._answer(group, chosen, update_id)
-        return None if answer is None else [*answer]
+    async def _serve_update_outcome(self, run_id: str, update_id: str) -> Value:
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        await self._lookup.find_latest(group, checked_id)
+        outcome = await self._update_outcome(group, checked_id, update_id)
+        return None if outcome is None else [*outcome]
 
     # -------------------------------------------------------------- callbacks
     async def complete_callback(self, token: str, value: object) -> None:
@@ -352,26 +369,25 @@ class Requests:
                 key = last_key(token_of(token).path)
                 data = await self._checked_payload(run_id, "callback", key, value)
             except InvalidInput:
-                await self.beat_callback(
-                    token
-                )  # Verify the token before the error reveals the type.
+                # Verify the token before the error reveals the type.
+                await self.beat_callback(token)
                 raise
             except (UnknownRun, ResultExpired):
                 pass  # The group rejects the command with its own error.
         data = data or await self._stored(run_id, pack_value(self._starts.portable(value)))
-        await self._say(run_id, CompleteCallback(token, True, data))
+        await self._propose(run_id, CompleteCallback(token, True, data))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
         """Complete a callback with a failure."""
         data = pack_value(failure_of(error))
         data = await self._stored(_run_of(token), data, failure=True)
-        await self._say(_run_of(token), CompleteCallback(token, False, data))
+        await self._propose(_run_of(token), CompleteCallback(token, False, data))
 
     async def beat_callback(self, token: str) -> None:
         """Record a heartbeat from the holder of a callback's token."""
-        await self._say(_run_of(token), BeatCallback(token))
+        await self._propose(_run_of(token), BeatCallback(token))
 
-    async def _say(self, run_id: RunId, command: Command, by: str = "") -> Result:
+    async def _propose(self, run_id: RunId, command: Command, by: str = "") -> Result:
         """Propose a command to the run's group."""
         return await self._routing.say(run_id, command.encode(), by)
 
@@ -383,8 +399,8 @@ def _run_of(token: str) -> RunId:
         raise refusal_of(["refused", refused.kind, str(refused)]) from None
 
 
-def _told(answer: Answer) -> Value:
-    if answer.ok:
-        return answer.value
-    failure = as_error(answer.value)
+def _result_of(outcome: UpdateOutcome) -> Value:
+    if outcome.ok:
+        return outcome.value
+    failure = as_error(outcome.value)
     raise UpdateRefused(failure.name, failure.message, failure.details)

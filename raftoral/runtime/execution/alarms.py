@@ -12,11 +12,11 @@ if TYPE_CHECKING:
 
     from raftoral.ids import Millis, RunId
 
-ALARM_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 """The maximum interval between two checks of the group's clock, which may jump."""
 
 
-THIN_ABOVE: Final = 100
+COMPACT_ABOVE: Final = 100
 
 
 class Alarms:
@@ -26,32 +26,32 @@ class Alarms:
         self,
         loop: asyncio.AbstractEventLoop,
         now: Callable[[], Millis],
-        ring: Callable[[], None],
-        wanted: Callable[[RunId], bool],
+        on_due: Callable[[], None],
+        is_live: Callable[[RunId], bool],
     ) -> None:
-        """``ring`` is called on the loop when alarms may be due, and should call `due`.
+        """``on_due`` is called on the loop when alarms may be due, and should call `due`.
 
-        ``wanted`` returns whether a run's alarms are still needed.
+        ``is_live`` returns whether a run's alarms are still needed.
         """
         self._loop = loop
         self._now = now
-        self._ring = ring
-        self._wanted = wanted
+        self._on_due = on_due
+        self._is_live = is_live
         self._heap: list[tuple[Millis, RunId, str]] = []
-        self._thin_above = THIN_ABOVE
+        self._compact_above = COMPACT_ABOVE
         self._handle: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._heap)
 
-    def later(self, run_id: RunId, path: str, at: Millis) -> None:
+    def add(self, run_id: RunId, path: str, at: Millis) -> None:
         """Set an alarm at time ``at`` for the run's wait at ``path``."""
         # Runs of one workflow wait at the same paths, so many thousands of alarms can share one string.
         heapq.heappush(self._heap, (at, run_id, sys.intern(path)))
-        if len(self._heap) > self._thin_above:
-            self._thin()
+        if len(self._heap) > self._compact_above:
+            self._compact()
         if self._heap[0][1:] == (run_id, path):
-            self._set()
+            self._schedule()
 
     def due(self) -> Iterator[tuple[RunId, str]]:
         """Remove the alarms that are due, and yield the run and path of each."""
@@ -60,17 +60,17 @@ class Alarms:
             while self._heap and self._heap[0][0] <= now:
                 _, run_id, path = heapq.heappop(self._heap)
                 yield run_id, path
-            self._set()
+            self._schedule()
 
-    def _thin(self) -> None:
+    def _compact(self) -> None:
         """Keep only the earliest alarm for each path of a live run. Its wait is processed again at that time."""
         earliest: dict[tuple[RunId, str], Millis] = {}
         for at, run_id, path in self._heap:
-            if self._wanted(run_id):
+            if self._is_live(run_id):
                 earliest[run_id, path] = min(at, earliest.get((run_id, path), at))
         self._heap = [(at, run_id, path) for (run_id, path), at in earliest.items()]
         heapq.heapify(self._heap)
-        self._thin_above = 2 * len(self._heap) + THIN_ABOVE
+        self._compact_above = 2 * len(self._heap) + COMPACT_ABOVE
 
     def clear(self) -> None:
         """Remove all alarms."""
@@ -79,10 +79,10 @@ class Alarms:
             self._handle.cancel()
             self._handle = None
 
-    def _set(self) -> None:
+    def _schedule(self) -> None:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
         if self._heap:
             delay = max(0, self._heap[0][0] - self._now()) / 1000
-            self._handle = self._loop.call_later(min(delay, ALARM_S), self._ring)
+            self._handle = self._loop.call_later(min(delay, CHECK_INTERVAL_S), self._on_due)

@@ -38,7 +38,7 @@ from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.counters import Counters
 from raftoral.runtime.execution.phases import PhaseBatch
 from raftoral.runtime.execution.thread_bridge import LoopQueue
-from raftoral.runtime.execution.threads import Threads, is_due_to_exit
+from raftoral.runtime.execution.threads import Threads, is_caused_by_exit
 from raftoral.runtime.execution.workers import Job, Workers, request_of
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ log.addFilter(escape_record)
 GRACE_S: Final = 5.0
 """How long an attempt may keep running after a request to stop."""
 
-_UNCHANGEABLE = frozenset({type(None), bool, int, float, str, bytes})
+_IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class Outcome(NamedTuple):
@@ -72,14 +72,14 @@ class Outcome(NamedTuple):
 
 CANCELLED: Final = Outcome(False, decisions.STOPPED)
 
-Done: TypeAlias = "Callable[[Sequence[tuple[Attempt, Outcome | None]]], None]"
+OnDone: TypeAlias = "Callable[[Sequence[tuple[Attempt, Outcome | None]]], None]"
 """Called on the node's loop with finished attempts. An outcome of None is neither success nor failure.
 
 It means that the application is stopping, or that the attempt has a ``refusal``.
 """
 
 
-Parts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
+OnParts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
 """Called on the node's loop with the results of parts to settle. The receiver calls `Attempt.settled`."""
 
 
@@ -87,8 +87,26 @@ class Attempt:
     """A running attempt. ``token`` is an opaque value by which the caller identifies it."""
 
     __slots__ = (
-        "_attempts", "begun_at", "call", "context", "cut_short", "done", "effect", "gone", "job", "noted", "over", "packed",
-        "refusal", "settling", "stopping", "task", "thread", "timer", "token", "variables",
+        "_attempts",
+        "begun_at",
+        "call",
+        "context",
+        "done",
+        "effect",
+        "ends_at_part",
+        "job",
+        "on_exit",
+        "over",
+        "packed",
+        "pending_parts",
+        "proposed_heartbeat",
+        "refusal",
+        "stopping",
+        "task",
+        "thread",
+        "timer",
+        "token",
+        "variables",
     )  # fmt: skip
 
     def __init__(
@@ -96,23 +114,23 @@ class Attempt:
         attempts: Attempts,
         effect: Compute[Any],
         context: ActivityContext,
-        done: Done,
+        done: OnDone,
         token: Any,
-        gone: Callable[[], None] | None = None,
+        on_exit: Callable[[], None] | None = None,
     ) -> None:
-        self.gone = gone
+        self.on_exit = on_exit
         self.effect = effect
         self.context = context
         self.done = done
         self.token = token
-        self.noted = context.pulse.told
+        self.proposed_heartbeat = context.pulse.told
         """The last heartbeat that was proposed to the group."""
         self.over = False
         self.packed = b""
         """The serialized result, once the activity has returned in this process."""
-        self.cut_short = False
+        self.ends_at_part = False
         """Whether the attempt is being ended after a part. Only a success then counts as its outcome."""
-        self.settling: dict[str, Future[None]] = {}
+        self.pending_parts: dict[str, Future[None]] = {}
         """The parts that are waiting for their results to be settled."""
         self.stopping = False
         self.begun_at: float | None = None
@@ -130,7 +148,7 @@ class Attempt:
     def settled(self, part: str, refusal: RaftoralError | None = None) -> None:
         """Resume the attempt after a part was settled, or raise ``refusal`` in it if the part was rejected."""
         self.context.pulse.beat(b"")
-        future = self.settling.pop(part, None)
+        future = self.pending_parts.pop(part, None)
         if future is None or not future.set_running_or_notify_cancel():
             return
         if refusal is None:
@@ -139,16 +157,16 @@ class Attempt:
         else:
             future.set_exception(refusal)
 
-    def end_if_it_rests(self, kept_back: Collection[str]) -> None:
+    def end_if_blocked(self, blocked_parts: Collection[str]) -> None:
         """End the attempt without an outcome if it is blocked only on these parts. Another node resumes it."""
-        if self.context.memory.rests(kept_back):
-            self.cut_short = self.context.pulse.cancelled = True
+        if self.context.memory.rests(blocked_parts):
+            self.ends_at_part = self.context.pulse.cancelled = True
             self.cancel_parts()
 
     def cancel_parts(self) -> None:
         """Cancel the futures of all parts that are waiting to be settled."""
-        while self.settling:
-            self.settling.popitem()[1].cancel()
+        while self.pending_parts:
+            self.pending_parts.popitem()[1].cancel()
 
     def stop(self, *, cut: bool) -> None:
         """Notify the attempt that its branch was cancelled. `done` is still called with its outcome.
@@ -163,7 +181,7 @@ class Attempt:
     def cancel(self) -> None:
         """Abandon the attempt without calling `done`. An activity in a thread still runs to completion."""
         if not self.over:
-            self._attempts.give_up(self)
+            self._attempts.abandon(self)
 
 
 class Attempts:
@@ -182,13 +200,13 @@ class Attempts:
         """Must be called on the node's loop, like all other methods."""
         self._registry = registry
         self.loop = asyncio.get_running_loop()
-        self._there = LoopQueue(application, self._begin_all)
-        self._back = LoopQueue(self.loop, self._end_all)
+        self._app_queue = LoopQueue(application, self._start_or_cancel_all)
+        self._outcomes = LoopQueue(self.loop, self._end_all)
         self._parts = LoopQueue(self.loop, self._settle_all)
-        self._left = LoopQueue(self.loop, _call_all)
+        self._exits = LoopQueue(self.loop, _call_all)
         self._threads = Threads(threads)
         self._workers = Workers(processes)
-        self._interrupts = False
+        self._is_stopping = False
         self.tally = Counters()
         self.together = PhaseBatch()
 
@@ -205,36 +223,36 @@ class Attempts:
         self,
         effect: Compute[Any],
         context: ActivityContext,
-        done: Done,
+        done: OnDone,
         token: Any,
-        parts: Parts = lambda _parts: None,
-        gone: Callable[[], None] | None = None,
+        parts: OnParts = lambda _parts: None,
+        on_exit: Callable[[], None] | None = None,
         started: RunStarted | None = None,
     ) -> Attempt:
         """Start an attempt. Unless it is cancelled, ``done`` is called once, in a later loop iteration.
 
         The attempt fails with the exception that the activity raises, with ``Timeout`` or ``HeartbeatTimeout`` if
         it exceeds a limit, or with ``BadResult`` if its result cannot be stored. Limits count from the time when
-        a thread or process becomes available. ``gone`` is called once the activity's code has stopped running or
+        a thread or process becomes available. ``on_exit`` is called once the activity's code has stopped running or
         will never run, which for a thread may be much later than ``done``.
         """
-        attempt = Attempt(self, effect, context, done, token, gone)
+        attempt = Attempt(self, effect, context, done, token, on_exit)
         workflow, generation = (started.name, started.generation) if started else ("", 0)
         activity = effect.call.activity
-        about = context.run_id, workflow, generation, context.path, activity, context.attempt
-        attempt.variables.run(attempting.set, tuple.__new__(Attempting, about))
+        fields = context.run_id, workflow, generation, context.path, activity, context.attempt
+        attempt.variables.run(attempting.set, tuple.__new__(Attempting, fields))
         try:
             self._begin(attempt, parts)
         except Exception as error:
-            self._back.send((attempt, _failed(attempt, error)))
-            self._leave(attempt)
+            self._outcomes.send((attempt, _failed(attempt, error)))
+            self._report_exit(attempt)
         else:
             if effect.options.within is not None or effect.options.heartbeat is not None:
                 # Deferred: the attempt may already be overdue, and the caller has not registered it yet.
-                attempt.timer = self.loop.call_soon(self._watch, attempt)
+                attempt.timer = self.loop.call_soon(self._check_limits, attempt)
         return attempt
 
-    def _begin(self, attempt: Attempt, parts: Parts) -> None:
+    def _begin(self, attempt: Attempt, parts: OnParts) -> None:
         call = attempt.effect.call
         function, process = self._registry.implementation(call)
         assert function is not None, "the owner starts no attempt of an activity that is not here"
@@ -244,14 +262,14 @@ class Attempts:
         attempt.context.memory.settle = partial(self._settle, attempt, parts)
         args, kwargs = _copied(call.args, call.kwargs)
         attempt.call = partial(function, *args, **kwargs)
-        if plugins := self._registry.interceptors:
-            attempt.call = intercepted(attempt.call, plugins, attempt.variables[attempting])
+        if interceptors := self._registry.interceptors:
+            attempt.call = intercepted(attempt.call, interceptors, attempt.variables[attempting])
         if django_support.in_use():
-            attempt.call = django_support.like_a_request(attempt.call)
+            attempt.call = django_support.with_request_cleanup(attempt.call)
         attempt.variables.run(attempt_context.set, attempt.context)
         if _is_async(function):
-            if not self._there.send_after_turn(attempt, self.loop):
-                self._back.send((attempt, None))
+            if not self._app_queue.send_deferred(attempt, self.loop):
+                self._outcomes.send((attempt, None))
         else:
             run = attempt.variables.run
             attempt.thread = self._threads.submit(call.activity, run, self._in_thread, attempt)
@@ -261,44 +279,48 @@ class Attempts:
         call, context = attempt.effect.call, attempt.context
         request = request_of(function, call, context, typed=call.function is not None)
 
-        def begun() -> None:
+        def on_start() -> None:
             attempt.begun_at = self.loop.time()
 
         def done(ok: bool, value: Value) -> None:
             error = as_error(cast("Failure", value)[:3]) if job.trace else None
             if error is not None:
                 error.add_note(job.trace)
-            self._back.send((attempt, Outcome(ok, value, error)))
+            self._outcomes.send((attempt, Outcome(ok, value, error)))
 
-        def refused(why: str) -> None:
-            attempt.refusal = StepRefused(context.path, refusal(call.activity, context.path, why))
-            about = attempt.variables[attempting]._asdict()
-            log.warning(
-                "run %s: %s\n%s", context.run_id, attempt.refusal.reason, job.trace, extra=about
+        def refused(reason: str) -> None:
+            attempt.refusal = StepRefused(
+                context.path, refusal(call.activity, context.path, reason)
             )
-            self._back.send((attempt, None))
+            fields = attempt.variables[attempting]._asdict()
+            log.warning(
+                "run %s: %s\n%s", context.run_id, attempt.refusal.reason, job.trace, extra=fields
+            )
+            self._outcomes.send((attempt, None))
 
-        job = attempt.job = Job(request, context.pulse, begun, done, refused)
+        job = attempt.job = Job(request, context.pulse, on_start, done, refused)
         self._workers.run(attempt.job)
 
     # -------------------------------------------------------------- parts
-    def _settle(self, attempt: Attempt, parts: Parts, part: str, value: Value) -> Future[None]:
+    def _settle(self, attempt: Attempt, parts: OnParts, part: str, value: Value) -> Future[None]:
         """Submit the result of a part for settlement. May be called from any thread."""
         future: Future[None] = Future()
         if not self._parts.send((attempt, parts, part, value, future)):
             future.cancel()
         return future
 
-    def _settle_all(self, done: Sequence[tuple[Attempt, Parts, str, Value, Future[None]]]) -> None:
-        by_owner: dict[Parts, list[tuple[Attempt, str, Value]]] = {}
+    def _settle_all(
+        self, done: Sequence[tuple[Attempt, OnParts, str, Value, Future[None]]]
+    ) -> None:
+        by_owner: dict[OnParts, list[tuple[Attempt, str, Value]]] = {}
         for attempt, parts, part, value, future in done:
             if attempt.over:
                 future.cancel()
             else:
-                attempt.settling[part] = future
+                attempt.pending_parts[part] = future
                 by_owner.setdefault(parts, []).append((attempt, part, value))
-        for parts, some in by_owner.items():
-            parts(some)
+        for parts, batch in by_owner.items():
+            parts(batch)
 
     # -------------------------------------------------------------- in a thread
     def _in_thread(self, attempt: Attempt) -> None:
@@ -317,38 +339,38 @@ class Attempts:
             outcome = _returned(attempt, result)
         except BaseException as error:
             outcome = _failed(attempt, error)
-        self._back.send((attempt, outcome))
+        self._outcomes.send((attempt, outcome))
         del outcome  # Break a cycle: the error's traceback references this frame.
-        self._leave(attempt)
+        self._report_exit(attempt)
 
-    def _task_left(self, attempt: Attempt, _task: asyncio.Task[None]) -> None:
-        self._leave(attempt)
+    def _task_exited(self, attempt: Attempt, _task: asyncio.Task[None]) -> None:
+        self._report_exit(attempt)
 
-    def _leave(self, attempt: Attempt) -> None:
+    def _report_exit(self, attempt: Attempt) -> None:
         """Report, once, that the attempt's code has stopped or will never run. May be called from any thread."""
-        gone, attempt.gone = attempt.gone, None
-        if gone is not None:
-            self._left.send(gone)
+        on_exit, attempt.on_exit = attempt.on_exit, None
+        if on_exit is not None:
+            self._exits.send(on_exit)
 
     # -------------------------------------------------------------- on the application's loop
     def _to_application(self, attempt: Attempt) -> None:
-        if not self._there.send(attempt):
-            self._back.send((attempt, None))
+        if not self._app_queue.send(attempt):
+            self._outcomes.send((attempt, None))
 
-    def _begin_all(self, attempts: Sequence[Attempt]) -> None:
+    def _start_or_cancel_all(self, attempts: Sequence[Attempt]) -> None:
         """Start these attempts, or cancel those that were stopped. Runs on the application's loop."""
-        loop = self._there.loop
+        loop = self._app_queue.loop
         for attempt in attempts:
             if attempt.task is not None:
                 attempt.task.cancel()
             elif attempt.over or attempt.stopping:
-                self._back.send((attempt, CANCELLED))
-                self._leave(attempt)
+                self._outcomes.send((attempt, CANCELLED))
+                self._report_exit(attempt)
             else:
                 work = self._on_application(attempt)
                 attempt.task = loop.create_task(work, context=attempt.variables)
-                if attempt.gone is not None:
-                    attempt.task.add_done_callback(partial(self._task_left, attempt))
+                if attempt.on_exit is not None:
+                    attempt.task.add_done_callback(partial(self._task_exited, attempt))
 
     async def _on_application(self, attempt: Attempt) -> None:
         """Await an async activity. A `sys.exit` in it must not stop the application's loop."""
@@ -371,79 +393,79 @@ class Attempts:
         except BaseException as error:
             outcome = _failed(attempt, error)
         finally:
-            self._back.send((attempt, outcome))
+            self._outcomes.send((attempt, outcome))
             del outcome  # Break a cycle: the error's traceback references this frame.
 
     # -------------------------------------------------------------- on the node's loop
     def _end_all(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
         """Report all attempts that have finished since the last loop iteration."""
-        by_owner: dict[Done, list[tuple[Attempt, Outcome | None]]] = {}
+        by_owner: dict[OnDone, list[tuple[Attempt, Outcome | None]]] = {}
         now = self.loop.time()
         for attempt, outcome in ended:
             if not attempt.over:
                 if outcome is not None and not outcome.ok:
-                    outcome = self._counted(attempt, outcome)
+                    outcome = self._record_failure(attempt, outcome)
                 self.tally.attempts[attempt.effect.call.activity].add(
                     now - (attempt.begun_at or now)
                 )
-                self._over(attempt)
+                self._mark_over(attempt)
                 if outcome is not None and not outcome.ok:
                     failure = cast("Failure", outcome.value)
                     context = attempt.context
-                    whole = for_next_attempt(failure, context.pulse.told, context)
-                    outcome = outcome._replace(value=whole)
+                    with_progress = for_next_attempt(failure, context.pulse.told, context)
+                    outcome = outcome._replace(value=with_progress)
                 by_owner.setdefault(attempt.done, []).append((attempt, outcome))
         with self.together:
-            for done, some in by_owner.items():
-                done(some)
+            for done, batch in by_owner.items():
+                done(batch)
 
-    def _counted(self, attempt: Attempt, failed: Outcome) -> Outcome | None:
+    def _record_failure(self, attempt: Attempt, failed: Outcome) -> Outcome | None:
         """Log, count and return a failure. Return None if the activity did not cause it."""
-        if self._interrupts or attempt.cut_short:
+        if self._is_stopping or attempt.ends_at_part:
             return None  # It probably failed because this node is stopping.
-        if is_due_to_exit(failed.error):
+        if is_caused_by_exit(failed.error):
             attempt.refusal = _exit_refusal(attempt, failed)
             return None
         if attempt.context.memory.unreadable:
             attempt.refusal = _unreadable_refusal(attempt)
             return None
         if failed.value != decisions.STOPPED:
-            report(attempt, failed)
+            _log_failure(attempt, failed)
             self.tally.failed(attempt.effect.call.activity, as_error(failed.value).name)
         return failed
 
-    def _over(self, attempt: Attempt) -> None:
+    def _mark_over(self, attempt: Attempt) -> None:
         attempt.over = True
         attempt.context.pulse.cancelled = True
         attempt.cancel_parts()
         memory = attempt.context.memory
         if memory.settle is not None:
-            memory.settle = _too_late  # Break the reference cycle with the attempt.
+            memory.settle = _reject_part  # Break the reference cycle with the attempt.
         if attempt.timer is not None:
             attempt.timer.cancel()
         if attempt.job is not None:
             self._workers.cancel(attempt.job)
-            self._leave(attempt)
+            self._report_exit(attempt)
 
-    def _watch(self, attempt: Attempt) -> None:
+    def _check_limits(self, attempt: Attempt) -> None:
         """Fail the attempt if it has exceeded a time limit. Otherwise schedule the next check."""
         options, now = attempt.effect.options, self.loop.time()
-        begun = now if attempt.begun_at is None else attempt.begun_at
-        soonest = None
+        started_at = now if attempt.begun_at is None else attempt.begun_at
+        next_check = None
         for limit, since, name in (
-            (options.within, begun, "Timeout"),
+            (options.within, started_at, "Timeout"),
             (options.heartbeat, attempt.context.pulse.beaten_at, "HeartbeatTimeout"),
         ):
             if limit is None:
                 continue
-            left = max(since, begun) + limit.total_seconds() - now
-            if left <= 0:
+            remaining = max(since, started_at) + limit.total_seconds() - now
+            if remaining <= 0:
                 self._end_all([(attempt, Outcome(False, decisions.late(name, limit)))])
-                self._let_go(attempt)
+                self._stop_code(attempt)
                 return
-            soonest = left if soonest is None else min(soonest, left)
-        assert soonest is not None, "an attempt without limits is not watched"
-        attempt.timer = self.loop.call_later(soonest, self._watch, attempt)
+            next_check = remaining if next_check is None else min(next_check, remaining)
+        assert next_check is not None, "an attempt without limits is not watched"
+        attempt.timer = self.loop.call_later(next_check, self._check_limits, attempt)
 
     def stop(self, attempt: Attempt) -> None:
         """Request that an attempt stops, and wait at most `GRACE_S` for its outcome."""
@@ -453,14 +475,14 @@ class Attempts:
         attempt.context.pulse.cancelled = True
         if attempt.timer is not None:
             attempt.timer.cancel()
-        attempt.timer = self.loop.call_later(GRACE_S, self._back.send, (attempt, CANCELLED))
+        attempt.timer = self.loop.call_later(GRACE_S, self._outcomes.send, (attempt, CANCELLED))
         if attempt.job is not None:
-            self._workers.ask_to_end(attempt.job)
+            self._workers.request_stop(attempt.job)
         elif attempt.thread is not None and attempt.thread.cancel():
-            self._back.send((attempt, CANCELLED))
-            self._leave(attempt)
+            self._outcomes.send((attempt, CANCELLED))
+            self._report_exit(attempt)
         elif attempt.thread is None or attempt.task is not None:
-            self._there.send(attempt)
+            self._app_queue.send(attempt)
 
     def interrupt(self, attempt: Attempt) -> None:
         """Interrupt an attempt because this node is stopping. Only a success still counts as its outcome.
@@ -468,29 +490,29 @@ class Attempts:
         An async activity is cancelled, and a worker process is killed. An activity in a thread cannot be
         interrupted: it runs until it checks its context for the cancellation, or finishes.
         """
-        self._interrupts = True
+        self._is_stopping = True
         attempt.context.pulse.cancelled = True
         if attempt.job is not None:
             self._workers.cancel(attempt.job)
-            self._back.send((attempt, None))
+            self._outcomes.send((attempt, None))
         elif attempt.thread is not None and attempt.thread.cancel():
-            self._back.send((attempt, None))
-            self._leave(attempt)
+            self._outcomes.send((attempt, None))
+            self._report_exit(attempt)
         elif attempt.thread is None or attempt.task is not None:
-            self._there.send(attempt)
+            self._app_queue.send(attempt)
 
-    def give_up(self, attempt: Attempt) -> None:
+    def abandon(self, attempt: Attempt) -> None:
         """Cancel an unfinished attempt without reporting an outcome."""
-        self._over(attempt)
-        self._let_go(attempt)
+        self._mark_over(attempt)
+        self._stop_code(attempt)
 
-    def _let_go(self, attempt: Attempt) -> None:
+    def _stop_code(self, attempt: Attempt) -> None:
         """Stop the code of an attempt that is over, as far as possible."""
         if attempt.thread is not None and attempt.thread.cancel():
-            self._leave(attempt)  # It was still waiting for a thread.
+            self._report_exit(attempt)  # It was still waiting for a thread.
             return
         if attempt.job is None and (attempt.thread is None or attempt.task is not None):
-            self._there.send(attempt)
+            self._app_queue.send(attempt)
 
     def close(self) -> None:
         """Stop accepting work. Running threads are left to finish."""
@@ -498,7 +520,7 @@ class Attempts:
         self._workers.close()
 
 
-def _too_late(_part: str, _value: Value) -> Future[None]:
+def _reject_part(_part: str, _value: Value) -> Future[None]:
     """Reject a part of an attempt that is over."""
     future: Future[None] = Future()
     future.cancel()
@@ -511,8 +533,8 @@ def _is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function)
 
 
-def _call_all(them: Sequence[Callable[[], None]]) -> None:
-    for each in them:
+def _call_all(callbacks: Sequence[Callable[[], None]]) -> None:
+    for each in callbacks:
         each()
 
 
@@ -520,7 +542,7 @@ def _copied(
     args: tuple[Any, ...], kwargs: Sequence[tuple[str, Any]]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return deep copies of the arguments. Immutable arguments are not copied."""
-    if not kwargs and _UNCHANGEABLE.issuperset(map(type, args)):
+    if not kwargs and _IMMUTABLE.issuperset(map(type, args)):
         return args, {}
     return deepcopy((args, dict(kwargs)))
 
@@ -545,8 +567,8 @@ def _exit_refusal(attempt: Attempt, outcome: Outcome) -> StepRefused:
         f"activity {activity} (step `{context.path}`) raised RuntimeError after the main thread of its "
         "process had returned. The step is attempted again by the next process"
     )
-    about = attempt.variables[attempting]._asdict()
-    log.warning("run %s: %s", context.run_id, reason, exc_info=outcome.error, extra=about)
+    fields = attempt.variables[attempting]._asdict()
+    log.warning("run %s: %s", context.run_id, reason, exc_info=outcome.error, extra=fields)
     return StepRefused(context.path, reason, ran=attempt.begun_at is not None)
 
 
@@ -558,22 +580,22 @@ def _unreadable_refusal(attempt: Attempt) -> StepRefused:
     )
 
 
-def report(attempt: Attempt, outcome: Outcome) -> None:
+def _log_failure(attempt: Attempt, outcome: Outcome) -> None:
     """Log one record for a failed attempt, with the traceback if the activity raised."""
     context, effect = attempt.context, attempt.effect
     failure = as_error(outcome.value)
     policy = effect.options.policy
-    again = not context.pulse.cancelled and policy.repeats(
+    will_retry = not context.pulse.cancelled and policy.repeats(
         failure.name, context.memory.tries, failure.classes
     )
     log.log(
-        logging.WARNING if again else logging.ERROR,
+        logging.WARNING if will_retry else logging.ERROR,
         "run %s, step %s: attempt %d of %s failed%s: %s",
         context.run_id,
         context.path,
         context.attempt,
         effect.call.activity,
-        " and will be repeated" if again else "",
+        " and will be repeated" if will_retry else "",
         visible(str(failure)),
         exc_info=outcome.error,
         extra=attempt.variables[attempting]._asdict(),

@@ -23,7 +23,7 @@ BOUNDS: Final = (
     60.0,
     600.0,
 )
-KINDS_MAX: Final = 1_000
+FAILURE_KINDS_MAX: Final = 1_000
 """The maximum number of distinct (activity, error) pairs. An application may put ids into error names."""
 
 
@@ -54,5 +54,5 @@ class Counters:
 
     def failed(self, activity: str, error: str) -> None:
         """Count a failed attempt."""
-        has_room = len(self.failures) < KINDS_MAX or (activity, error) in self.failures
-        self.failures[activity, error if has_room else "other"] += 1
+        is_tracked = len(self.failures) < FAILURE_KINDS_MAX or (activity, error) in self.failures
+        self.failures[activity, error if is_tracked else "other"] += 1

@@ -31,7 +31,7 @@ def in_use() -> bool:
     return module is not None and getattr(getattr(module, "apps", None), "loading", False)
 
 
-def like_a_request(call: Callable[[], Any]) -> Callable[[], Any]:
+def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap an activity call in the cleanup that Django performs around a request."""
 
     async def on_loop(work: Callable[[], Any] = call) -> Any:

@@ -26,15 +26,15 @@ from raftoral.owner.core import (
     NOTHING,
     RETRY_MS,
     SETTLE_BYTES_MAX,
-    UNAWARE_MS,
+    TAKEOVER_LAG_MS,
     WITHHELD,
-    AttemptCut,
     AttemptEnded,
     AttemptHeld,
+    AttemptInterrupted,
     HeartbeatReported,
     Parked,
     PartDone,
-    QueueAnswered,
+    PermitChanged,
     Ready,
     SettlementRefused,
 )
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.executor")
 
-MANY_MAX: Final = 256
+BATCH_MAX: Final = 256
 
 
 @dataclass(slots=True)
@@ -78,14 +78,14 @@ class CachedRun:
     definition: Definition | None = None
     attempts: dict[str, Attempt] = field(default_factory=dict)
     permits: dict[str, Permit] = field(default_factory=dict)
-    cut: bool = False
+    lost_attempt: bool = False
     """Whether an attempt ended without an outcome, so that the next attempt needs a new number."""
-    unfit: str = ""
+    incompatible_hash: str = ""
     """The meaning hash of an amendment that is incompatible with the run's history."""
     vault: Vault | None = None
     """The run's plaintext values, if it is encrypted and this node has the codec."""
 
-    def give_up(self, path: str) -> None:
+    def abandon(self, path: str) -> None:
         """Cancel a step's attempt, or its request for a permit.
 
         An attempt in a thread keeps running, and its result is discarded. Its permit is released when it finishes.
@@ -94,17 +94,17 @@ class CachedRun:
         if attempt is not None:
             attempt.cancel()
         elif permit is not None:
-            permit.give_back()
+            permit.release()
 
-    def give_up_attempts(self) -> None:
+    def abandon_attempts(self) -> None:
         """Cancel all running attempts and all requests for permits."""
         for path in (*self.attempts, *self.permits):
-            self.give_up(path)
+            self.abandon(path)
 
     def close(self) -> None:
         """Close the replay and cancel the running attempts."""
-        self.cut |= bool(self.attempts)
-        self.give_up_attempts()
+        self.lost_attempt |= bool(self.attempts)
+        self.abandon_attempts()
         if self.vault is not None:
             self.vault.close()
         replay, self.core.replay = self.core.replay, None
@@ -122,19 +122,19 @@ class Driver:
         attempts: Attempts,
         watchdog: Watchdog,
         alarms: Alarms,
-        attempted: Callable[[list[RunId]], None],
+        on_progress: Callable[[list[RunId]], None],
     ) -> None:
-        """``attempted`` is called with the ids of the runs whose attempts have just made progress or ended."""
+        """``on_progress`` is called with the ids of the runs whose attempts have just made progress or ended."""
         self._port = port
         self._loader = loader
         self._attempts = attempts
         self._watchdog = watchdog
         self._alarms = alarms
-        self._attempted = attempted
+        self._on_progress = on_progress
         self.settlements: list[tuple[tuple[CachedRun, Settle, int], Settle]] = []
         """The settlements waiting for `flush`, each with its proposed form, which differs if it is encrypted."""
-        self._unaware: dict[RunId, None] = {}
-        self.passed_on: set[RunId] = set()
+        self._awaiting_catch_up: dict[RunId, None] = {}
+        self.refused_elsewhere: set[RunId] = set()
         """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
         self.to_adopt: dict[RunId, Run] = {}
         """Ownerless runs that this node should try again to adopt."""
@@ -145,224 +145,227 @@ class Driver:
         self.closed = False
         """Whether this node has left the group. Responses that arrive afterwards are ignored."""
 
-    def act(self, live: CachedRun) -> None:
+    def act(self, cached: CachedRun) -> None:
         """Perform the run's next actions, if this node is its owner."""
-        ready = self._ready(live)
+        ready = self._ready(cached)
         if ready is NOTHING:
             return
         for path, part, refusal in ready.parts:
-            if (attempt := live.attempts.get(path)) is not None:
-                attempt.context.memory.refusal = live.core.no_room()
+            if (attempt := cached.attempts.get(path)) is not None:
+                attempt.context.memory.refusal = cached.core.no_room()
                 attempt.settled(part, refusal)
         for path in ready.drop:
-            live.give_up(path)
+            cached.abandon(path)
         for path, cut in ready.stop:
-            live.attempts[path].stop(cut=cut)
+            cached.attempts[path].stop(cut=cut)
         for wait in ready.begin:
-            self._begin(live, wait)
+            self._begin(cached, wait)
         for wait, since in ready.queue:
-            self._enqueue(live, wait, since)
+            self._enqueue(cached, wait, since)
         for path, at in ready.wake:
-            self._alarms.later(live.id, path, at)
+            self._alarms.add(cached.id, path, at)
         if ready.settle is not None:
-            settle = self._with_rules(live, ready.settle)
-            settlement = (live, settle, ready.round)
-            if live.vault is None:
-                assert not live.core.run.encrypted, "without the codec a run has no replay"
+            settle = self._with_rules(cached, ready.settle)
+            settlement = (cached, settle, ready.round)
+            if cached.vault is None:
+                assert not cached.core.run.encrypted, "without the codec a run has no replay"
                 self.settlements.append((settlement, settle))
-            elif (sealed := live.vault.sealed_at_once(settle)) is not None:
+            elif (sealed := cached.vault.seal_inline(settle)) is not None:
                 self.settlements.append((settlement, sealed))
             else:
-                live.vault.seal(settle, partial(self._sealed, settlement))
+                cached.vault.seal(settle, partial(self._on_sealed, settlement))
         for command in ready.aside:
-            self._port.submit(command.encode(), partial(self._heard, live))
+            self._port.submit(command.encode(), partial(self._on_set_aside, cached))
         if ready.park is not None:
-            self._park(live, ready.park)
+            self._park(cached, ready.park)
         if ready.hand_over:
             self.hand_over(
-                live, self._next_owner(live), ready.hand_over, lacks=bool(live.core.missing)
+                cached, self._next_owner(cached), ready.hand_over, lacks=bool(cached.core.missing)
             )
 
-    def _next_owner(self, live: CachedRun) -> NodeId:
+    def _next_owner(self, cached: CachedRun) -> NodeId:
         """Choose the next owner of a run that cannot continue here. `NOBODY` means any member that has not refused.
 
         Members that refused an earlier step may be able to run this one. A handover to this same node clears the
         group's list of refusals, so that all members are tried again.
         """
-        core = live.core
+        core = cached.core
         is_step = not (core.stuck or core.missing)
-        outdated = core.run.refused and live.id not in self.passed_on
+        outdated = core.run.refused and cached.id not in self.refused_elsewhere
         return core.run.owner if is_step and outdated else NOBODY
 
     def adopt(self, run: Run, me: NodeId) -> None:
         """Propose to own an ownerless run, after a change that may allow it to continue."""
 
-        def tell(answer: Result | RaftoralError) -> None:
-            if isinstance(answer, RaftoralError):
+        def on_result(response: Result | RaftoralError) -> None:
+            if isinstance(response, RaftoralError):
                 self.to_adopt[run.id] = run
 
-        self._port.submit(HandOver(run.id, run.epoch, "", me).encode(), tell)
+        self._port.submit(HandOver(run.id, run.epoch, "", me).encode(), on_result)
 
-    def _ready(self, live: CachedRun) -> Ready:
-        live.core.held = self.leaves
-        live.core.hurried = self.leaves and self.has_deadline
+    def _ready(self, cached: CachedRun) -> Ready:
+        cached.core.held = self.leaves
+        cached.core.ends_at_parts = self.leaves and self.has_deadline
         try:
-            return live.core.ready()
+            return cached.core.ready()
         except StepTooLong:
             limit = self._watchdog.limit_s
-            live.core.stuck = f"the handler of an update computes for more than {limit:g} s"
+            cached.core.stuck = f"the handler of an update computes for more than {limit:g} s"
         except BaseException as error:
             # As in `Executor`: even a KeyboardInterrupt comes from the workflow's code here.
-            log.exception("run %s", live.id)
+            log.exception("run %s", cached.id)
             name, message, _ = failure_of(error)
-            live.core.stuck = f"the handler of an update raised {name!s}: {message!s}"
-        return live.core.ready()
+            cached.core.stuck = f"the handler of an update raised {name!s}: {message!s}"
+        return cached.core.ready()
 
-    def _soon(self, live: CachedRun, path: str) -> None:
+    def _retry_soon(self, cached: CachedRun, path: str) -> None:
         if not self.closed:
-            self._alarms.later(live.id, path, Millis(self._port.now() + RETRY_MS))
+            self._alarms.add(cached.id, path, Millis(self._port.now() + RETRY_MS))
 
     # -------------------------------------------------------------- activities
-    def _enqueue(self, live: CachedRun, wait: ComputeWait, since: Millis) -> None:
+    def _enqueue(self, cached: CachedRun, wait: ComputeWait, since: Millis) -> None:
         """Request a permit for the next attempt of a step."""
         path = wait.path
         place = self._loader.place_of(wait.effect)
         assert place is not None, "a step that is limited has a queue"
         try:
-            live.permits[path] = self._port.ask_permit(
-                place, since, partial(self._permitted, live, path)
+            cached.permits[path] = self._port.ask_permit(
+                place, since, partial(self._on_permit, cached, path)
             )
         except Unavailable:
-            live.core.step(QueueAnswered(path, held=False))
-            self._soon(live, path)
+            cached.core.step(PermitChanged(path, held=False))
+            self._retry_soon(cached, path)
 
-    def _permitted(self, live: CachedRun, path: str, permit: Permit, held: bool) -> None:
+    def _on_permit(self, cached: CachedRun, path: str, permit: Permit, held: bool) -> None:
         """Continue a step whose permit was granted or lost."""
-        if live.permits.get(path) is not permit:
+        if cached.permits.get(path) is not permit:
             return  # The attempt was abandoned but is still running.
         if not held:
-            if path in live.attempts:
+            if path in cached.attempts:
                 log.warning(
                     "run %s, step %s is stopped and will be repeated: this node could not renew its permit",
-                    live.id,
+                    cached.id,
                     path,
                 )
-                live.core.step(AttemptCut(path))
-            live.give_up(path)
-        live.core.step(QueueAnswered(path, held))
-        self._attempted([live.id])
+                cached.core.step(AttemptInterrupted(path))
+            cached.abandon(path)
+        cached.core.step(PermitChanged(path, held))
+        self._on_progress([cached.id])
 
-    def _with_rules(self, live: CachedRun, settle: Settle) -> Settle:
+    def _with_rules(self, cached: CachedRun, settle: Settle) -> Settle:
         """Switch a run that continues as new to the current rules, if all nodes support that."""
-        replay = live.core.replay
+        replay = cached.core.replay
         if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
             return settle
         return (
             replace(settle, rules=CURRENT.number) if self._port.supports("settle.rules") else settle
         )
 
-    def _begin(self, live: CachedRun, wait: ComputeWait) -> None:
+    def _begin(self, cached: CachedRun, wait: ComputeWait) -> None:
         path = wait.path
-        if not self._port.connected() or not self._is_aware(live, wait):
-            live.core.step(AttemptHeld(path, begun=False))
-            self._soon(live, path)
+        if not self._port.connected() or not self._is_up_to_date(cached, wait):
+            cached.core.step(AttemptHeld(path, begun=False))
+            self._retry_soon(cached, path)
             return
         pulse = Pulse(self._attempts.clock, wait.last_heartbeat)
-        pulse.results = NodeResults(live, wait, self._loader, self._attempts)
-        context = live.core.context(wait, pulse)
+        pulse.results = NodeResults(cached, wait, self._loader, self._attempts)
+        context = cached.core.context(wait, pulse)
         if not self._port.supports("event:part"):
             context.memory.refusal = Unavailable(upgrade_required(first_format("event:part")))
-        permit = live.permits.get(path)
-        live.attempts[path] = self._attempts.start(
+        permit = cached.permits.get(path)
+        cached.attempts[path] = self._attempts.start(
             wait.effect,
             context,
             self._attempts_ended,
-            (live, path),
+            (cached, path),
             self._parts_done,
-            None if permit is None else permit.give_back,
-            live.core.replay.started if live.core.replay else None,
+            None if permit is None else permit.release,
+            cached.core.replay.started if cached.core.replay else None,
         )
 
-    def _is_aware(self, live: CachedRun, wait: ComputeWait) -> bool:
+    def _is_up_to_date(self, cached: CachedRun, wait: ComputeWait) -> bool:
         """Return whether this node is recent enough to have applied any takeover that counts no lost attempt.
 
         Contact with the leader is not enough: just after a partition heals, the takeover is not yet applied here.
         In an idle group, this proposes an empty entry to obtain the proof.
         """
-        if wait.not_before is None or runs.clock(self._port.reader) >= wait.not_before - UNAWARE_MS:
+        if (
+            wait.not_before is None
+            or runs.clock(self._port.reader) >= wait.not_before - TAKEOVER_LAG_MS
+        ):
             return True
-        is_first = not self._unaware
-        self._unaware[live.id] = None
+        is_first = not self._awaiting_catch_up
+        self._awaiting_catch_up[cached.id] = None
         if is_first:
-            self._port.submit(Many([]).encode(), self._caught_up)
+            self._port.submit(Many([]).encode(), self._on_caught_up)
         return False
 
-    def _caught_up(self, answer: Result | RaftoralError) -> None:
-        held, self._unaware = self._unaware, {}
-        if not self.closed and not isinstance(answer, RaftoralError):
-            for run_id in held:
-                self._alarms.later(run_id, "", Millis(self._port.now() + 1))
+    def _on_caught_up(self, response: Result | RaftoralError) -> None:
+        run_ids, self._awaiting_catch_up = self._awaiting_catch_up, {}
+        if not self.closed and not isinstance(response, RaftoralError):
+            for run_id in run_ids:
+                self._alarms.add(run_id, "", Millis(self._port.now() + 1))
 
-    def end_what_rests(self, live: CachedRun) -> None:
+    def end_blocked_attempts(self, cached: CachedRun) -> None:
         """End the attempts that are blocked only on parts held back because this node is leaving or stopping."""
-        kept_back: dict[str, list[str]] = {}
-        for path, part, _ in live.core.kept_back():
-            kept_back.setdefault(path, []).append(part)
-        for path, parts in kept_back.items():
-            attempt = live.attempts.get(path)
+        blocked: dict[str, list[str]] = {}
+        for path, part, _ in cached.core.blocked_parts():
+            blocked.setdefault(path, []).append(part)
+        for path, parts in blocked.items():
+            attempt = cached.attempts.get(path)
             if attempt is not None and not attempt.effect.options.once:
-                attempt.end_if_it_rests(parts)
+                attempt.end_if_blocked(parts)
 
-    def note_heartbeats(self, live: CachedRun) -> bool:
+    def report_heartbeats(self, cached: CachedRun) -> bool:
         """Queue the new heartbeats of a run's attempts for settlement. Return whether there were any."""
         new = False
-        for path, attempt in live.attempts.items():
-            told = attempt.context.pulse.told
-            if told != attempt.noted:
-                attempt.noted, new = told, True
+        for path, attempt in cached.attempts.items():
+            details = attempt.context.pulse.told
+            if details != attempt.proposed_heartbeat:
+                attempt.proposed_heartbeat, new = details, True
                 try:
-                    live.core.step(HeartbeatReported(path, unpack(told)))
+                    cached.core.step(HeartbeatReported(path, unpack(details)))
                 except Exception as error:
-                    self.isolate(live, error)
+                    self.isolate(cached, error)
         return new
 
     def _parts_done(self, done: Sequence[tuple[Attempt, str, Value]]) -> None:
         """Pass the results of parts to their runs for settlement."""
         for attempt, part, value in done:
-            live, path = attempt.token
+            cached, path = attempt.token
             try:
-                live.core.step(PartDone(path, part, value))
+                cached.core.step(PartDone(path, part, value))
             except Exception as error:
-                self.isolate(live, error)
-        self._attempted([attempt.token[0].id for attempt, _, _ in done])
+                self.isolate(cached, error)
+        self._on_progress([attempt.token[0].id for attempt, _, _ in done])
 
     def _attempts_ended(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
         """Pass the outcomes of attempts to their runs. Abandoned attempts are never reported here."""
         for attempt, outcome in ended:
-            live, path = attempt.token
-            assert live.attempts.pop(path) is attempt, "one attempt of a step at a time"
-            live.permits.pop(path, None)
+            cached, path = attempt.token
+            assert cached.attempts.pop(path) is attempt, "one attempt of a step at a time"
+            cached.permits.pop(path, None)
             try:
-                self._attempt_ended(live, attempt, outcome)
+                self._attempt_ended(cached, attempt, outcome)
             except Exception as error:
-                live.cut = True
-                self.isolate(live, error)
-        self._attempted([each.token[0].id for each, outcome in ended if outcome or each.refusal])
+                cached.lost_attempt = True
+                self.isolate(cached, error)
+        self._on_progress([each.token[0].id for each, outcome in ended if outcome or each.refusal])
 
-    def _attempt_ended(self, live: CachedRun, attempt: Attempt, outcome: Outcome | None) -> None:
+    def _attempt_ended(self, cached: CachedRun, attempt: Attempt, outcome: Outcome | None) -> None:
         path = attempt.token[1]
         if outcome is not None:
-            live.core.step(self._checked(live, attempt, outcome))
+            cached.core.step(self._checked_outcome(cached, attempt, outcome))
         elif attempt.refusal is not None and not (self.leaves and attempt.refusal.ran):
-            live.cut |= attempt.refusal.ran
-            live.core.step(attempt.refusal)
+            cached.lost_attempt |= attempt.refusal.ran
+            cached.core.step(attempt.refusal)
         else:
             # The application cancelled it, as happens at shutdown. That is not a failure of the activity.
-            live.cut = True
-            live.core.step(AttemptHeld(path, begun=True))
-            self._soon(live, path)
+            cached.lost_attempt = True
+            cached.core.step(AttemptHeld(path, begun=True))
+            self._retry_soon(cached, path)
 
-    def isolate(self, live: CachedRun, error: Exception) -> None:
+    def isolate(self, cached: CachedRun, error: Exception) -> None:
         """Stop one run on this node after an unexpected error, so that the rest of its batch can continue.
 
         The run is handed to another member, or parked with the error as its reason. Storage failures are
@@ -370,34 +373,36 @@ class Driver:
         """
         if isinstance(error, StorageFailed | CorruptionError):
             raise error
-        log.error("run %s stops on this node", live.id, exc_info=error, extra={"run": live.id})
-        if not live.core.stuck:
+        log.error("run %s stops on this node", cached.id, exc_info=error, extra={"run": cached.id})
+        if not cached.core.stuck:
             name, message, *_ = failure_of(error)
-            live.core.stuck = f"its owner met an unexpected {name!s}: {message!s}"
-            live.core.leaving = False
-            self._soon(live, "")
+            cached.core.stuck = f"its owner met an unexpected {name!s}: {message!s}"
+            cached.core.leaving = False
+            self._retry_soon(cached, "")
 
-    def _checked(self, live: CachedRun, attempt: Attempt, outcome: Outcome) -> AttemptEnded:
+    def _checked_outcome(
+        self, cached: CachedRun, attempt: Attempt, outcome: Outcome
+    ) -> AttemptEnded:
         """Convert an outcome to `AttemptEnded`, checking the result against the type in the definition."""
         path = attempt.token[1]
         if not outcome.ok:
             return AttemptEnded(path, as_error(outcome.value))
-        assert live.definition is not None
+        assert cached.definition is not None
         activity = attempt.effect.call.activity
         try:
-            value = self._loader.checked_result(live.definition, activity, outcome.value)
+            value = self._loader.checked_result(cached.definition, activity, outcome.value)
         except RaftoralError as error:
             return AttemptEnded(path, error)
         packed = attempt.packed if value is outcome.value else b""
         return AttemptEnded(path, value, typed=True, packed=packed)
 
     # -------------------------------------------------------------- proposing
-    def _sealed(
+    def _on_sealed(
         self, settlement: tuple[CachedRun, Settle, int], sealed: Settle | RaftoralError
     ) -> None:
         """Queue an encrypted settlement, to be proposed with the others that finish in this loop iteration."""
         if isinstance(sealed, RaftoralError):
-            self._answered([settlement], sealed)
+            self._on_settle_response([settlement], sealed)
             return
         if not self.settlements:
             asyncio.get_running_loop().call_soon(lambda: None if self.closed else self.flush())
@@ -413,7 +418,7 @@ class Driver:
         size = 0
         for each, proposed in settlements:
             data = proposed.encode()
-            if batch and (size + len(data) > SETTLE_BYTES_MAX or len(batch) >= MANY_MAX):
+            if batch and (size + len(data) > SETTLE_BYTES_MAX or len(batch) >= BATCH_MAX):
                 self._propose(batch, commands)
                 batch, commands, size = [], [], 0
             batch.append(each)
@@ -430,52 +435,52 @@ class Driver:
             for data in settle.events:
                 quiet = quiet and is_kind(data, ActivityEnded)
             quiet = quiet and not settle.caught_up
-        self._port.submit(command, partial(self._answered, batch), quiet)
+        self._port.submit(command, partial(self._on_settle_response, batch), quiet)
 
-    def _answered(
-        self, batch: list[tuple[CachedRun, Settle, int]], answer: Result | RaftoralError
+    def _on_settle_response(
+        self, batch: list[tuple[CachedRun, Settle, int]], response: Result | RaftoralError
     ) -> None:
         """Notify the runs whose settlements were rejected. The others will see their events committed."""
-        if isinstance(answer, RaftoralError):
-            log.debug("settlements not taken: %s", answer)
-            results = [["refused", answer.code, str(answer)]] * len(batch)
-        elif answer[0] == "refused":
-            results = [answer] * len(batch)
+        if isinstance(response, RaftoralError):
+            log.debug("settlements not taken: %s", response)
+            results = [["refused", response.code, str(response)]] * len(batch)
+        elif response[0] == "refused":
+            results = [response] * len(batch)
         elif len(batch) == 1:
             return
         else:
-            results = answer[1]
-        for (live, settle, number), result in zip(batch, results, strict=True):
+            results = response[1]
+        for (cached, settle, round_number), result in zip(batch, results, strict=True):
             if result[0] == "refused":
-                live.core.step(SettlementRefused(settle, number, result[1], result[2]))
-                self._soon(live, "")
+                cached.core.step(SettlementRefused(settle, round_number, result[1], result[2]))
+                self._retry_soon(cached, "")
 
-    def _heard(self, live: CachedRun, answer: Result | RaftoralError) -> None:
+    def _on_set_aside(self, cached: CachedRun, response: Result | RaftoralError) -> None:
         """Process the run again if its `SetAside` command was not committed."""
-        if isinstance(answer, RaftoralError):
-            live.core.look_at_all()
-            self._soon(live, "")
+        if isinstance(response, RaftoralError):
+            cached.core.mark_all()
+            self._retry_soon(cached, "")
 
-    def _park(self, live: CachedRun, why: str) -> None:
+    def _park(self, cached: CachedRun, reason: str) -> None:
         """Report a bug in the run's code to the group. An empty reason reports that the run can continue."""
-        core = live.core
-        if why:
+        core = cached.core
+        if reason:
             bugs = [] if core.replay is None else list(core.replay.bugs.values())
             error = bugs[0][1] if bugs else None
-            about = {"run": live.id, "workflow": core.run.name}
-            log.error("run %s is parked: %s", live.id, why, exc_info=error, extra=about)
+            fields = {"run": cached.id, "workflow": core.run.name}
+            log.error("run %s is parked: %s", cached.id, reason, exc_info=error, extra=fields)
 
-        def tell(answer: Result | RaftoralError) -> None:
-            if isinstance(answer, RaftoralError) or answer[0] == "refused":
+        def on_result(response: Result | RaftoralError) -> None:
+            if isinstance(response, RaftoralError) or response[0] == "refused":
                 core.step(Parked(core.run))
-                self._soon(live, "")
+                self._retry_soon(cached, "")
 
-        reason = _storable(why)
-        self._port.submit(Park(core.run.id, core.run.epoch, reason).encode(), tell)
+        stored = _storable(reason)
+        self._port.submit(Park(core.run.id, core.run.epoch, stored).encode(), on_result)
 
     def hand_over(
         self,
-        live: CachedRun,
+        cached: CachedRun,
         to: NodeId,
         reason: str,
         *,
@@ -483,43 +488,43 @@ class Driver:
         planned: bool = False,
     ) -> None:
         """Propose a new owner for a run: ``to``, or any member that can continue it if ``to`` is `NOBODY`."""
-        core = live.core
+        core = cached.core
         core.leaving = True
-        cut = live.cut or bool(live.attempts)
-        why = WITHHELD if live.vault is not None and core.stuck else _storable(reason)
+        cut = cached.lost_attempt or bool(cached.attempts)
+        stored = WITHHELD if cached.vault is not None and core.stuck else _storable(reason)
         epoch = core.run.epoch
 
-        def tell(answer: Result | RaftoralError) -> None:
-            refused = isinstance(answer, RaftoralError) or answer[0] == "refused"
+        def on_result(response: Result | RaftoralError) -> None:
+            refused = isinstance(response, RaftoralError) or response[0] == "refused"
             if refused and core.run.epoch == epoch:
                 core.leaving = False
-                self._soon(live, "")
+                self._retry_soon(cached, "")
 
         planned = planned and cut and self._port.supports("handover.planned")
-        command = HandOver(core.run.id, epoch, why, to, lacks, cut, planned)
-        self._port.submit(command.encode(), tell)
+        command = HandOver(core.run.id, epoch, stored, to, lacks, cut, planned)
+        self._port.submit(command.encode(), on_result)
 
-    def migrate(self, live: CachedRun, definition: Definition, index: Index) -> Future[None]:
+    def migrate(self, cached: CachedRun, definition: Definition, index: Index) -> Future[None]:
         """Propose to move a run to another version. The future completes when the group has responded."""
-        core, done = live.core, Future[None]()
+        core, done = cached.core, Future[None]()
         core.leaving = True
         run = core.run
 
-        def tell(answer: Result | RaftoralError) -> None:
-            error = answer if isinstance(answer, RaftoralError) else None
-            if isinstance(answer, list) and answer[0] == "refused":
-                error = Unavailable(f"run {run.id}: {answer[2]}; try again")
+        def on_result(response: Result | RaftoralError) -> None:
+            error = response if isinstance(response, RaftoralError) else None
+            if isinstance(response, list) and response[0] == "refused":
+                error = Unavailable(f"run {run.id}: {response[2]}; try again")
             if error is None:
                 done.set_result(None)
                 return
             if core.run.epoch == run.epoch:
                 core.leaving = False
-                self._soon(live, "")
+                self._retry_soon(cached, "")
             done.set_exception(error)
 
         version = Version(definition.version)
         command = Migrate(run.id, run.epoch, run.chain, version, definition.meaning_hash, index)
-        self._port.submit(command.encode(), tell)
+        self._port.submit(command.encode(), on_result)
         return done
 
 

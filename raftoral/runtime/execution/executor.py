@@ -54,7 +54,7 @@ from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
 from raftoral.runtime.execution.driver import CachedRun, Driver
-from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, spots_of
+from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, pending_steps_of
 from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
@@ -88,20 +88,20 @@ take longer under full load, where a value of one second makes every node replay
 GENERATORS_MAX: Final = 2_000
 """The maximum number of cached runs on a node, across all groups. The others are loaded on demand."""
 
-LOOKS_FOR_REST: Final = 64
+EVICTION_CHECKS_MAX: Final = 64
 """The maximum number of runs that are checked for eviction in one loop iteration."""
 
-SLOW_AGAIN_MS: Final = 10_000
-SLOW_AGAIN_MS_MAX: Final = 600_000
+SLOW_RETRY_MS: Final = 10_000
+SLOW_RETRY_MS_MAX: Final = 600_000
 """The initial and maximum delay before retrying a step that computed for too long."""
 
 HEARTBEATS_EVERY_S: Final = 2.0
 """The interval at which the heartbeats of running attempts are proposed to the group."""
 
-LEAVES_PER_TICK: Final = 250
+CACHED_HANDOVERS_PER_TICK: Final = 250
 """The number of cached runs that a leaving node hands over per tick."""
 
-ASLEEP_PER_TICK: Final = 1_000
+EVICTED_HANDOVERS_PER_TICK: Final = 1_000
 """The number of evicted runs that a leaving node hands over per tick."""
 
 
@@ -114,18 +114,18 @@ class EvictedRun(NamedTuple):
 
 
 @lru_cache(4096)
-def _asleep(
+def _evicted_run(
     owner: NodeId, waiting_for: str = "", spots: tuple[PendingStep, ...] = ()
 ) -> EvictedRun:
     """Return an `EvictedRun`, shared between all runs with the same summary."""
     return EvictedRun(owner, waiting_for, spots)
 
 
-def _is_way_out(event: bytes) -> bool:
+def _may_unblock(event: bytes) -> bool:
     return is_kind(event, CancelRequested) or is_kind(event, StepSkipped)
 
 
-def _about(run: Run) -> dict[str, str]:
+def _log_fields(run: Run) -> dict[str, str]:
     """Return the extra fields for a log record about a run."""
     return {"run": run.id, "workflow": run.name}
 
@@ -146,25 +146,25 @@ class Executor:
     ) -> None:
         self.live: OrderedDict[RunId, CachedRun] = OrderedDict()
         """The cached runs, least recently used first. Each has a replay, or a reason why it has none."""
-        self.asleep: dict[RunId, EvictedRun] = {}
+        self.evicted: dict[RunId, EvictedRun] = {}
         """The live runs that are not in the cache."""
         self._node = node
         self._port = port
         self._loader = loader
         self._refusal = loader.refusal
-        self._tally = attempts.tally
-        self._together = attempts.together
+        self._counters = attempts.tally
+        self._phases = attempts.together
         self._watchdog = watchdog
         self.generators_max = generators_max
         self._loop = asyncio.get_running_loop()
-        self._alarms = Alarms(self._loop, port.now, self._ring, self.is_live)
-        self._around = _Around(port, loader, watchdog, chance)
-        self._driver = Driver(port, loader, attempts, watchdog, self._alarms, self._attempted)
+        self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
+        self._env = _NodeEnvironment(port, loader, watchdog, chance)
+        self._driver = Driver(port, loader, attempts, watchdog, self._alarms, self._on_progress)
         self._agenda = Agenda()
         self._scheduled = False
         self._heartbeats_at = 0.0
-        self._behind: set[RunId] = set()
-        self._cut: dict[RunId, Epoch] = {}
+        self._missing_definition: set[RunId] = set()
+        self._lost_attempts: dict[RunId, Epoch] = {}
         """Runs whose attempts were abandoned when they were rebuilt, each with its epoch at that time."""
         self._young: dict[RunId, float] = {}
         """Other nodes' new runs, with their start times. Most finish before this node needs to replay them."""
@@ -173,7 +173,7 @@ class Executor:
         self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
         self._revisions: dict[str, tuple[Definition | None, Index]] = {}
         """The newest revision for each meaning hash in use."""
-        self._census: StepCounts | None = None
+        self._step_counts: StepCounts | None = None
         self._published = False
         self._is_up = False
         """Whether the last tick found this node up in the group, and nothing has been applied since."""
@@ -186,19 +186,19 @@ class Executor:
 
         Replays are built in time slices, starting with the runs that this node owns.
         """
-        self._drop_all()
-        self._load()
+        self._close_all()
+        self._load_all()
 
-    def _load(self) -> None:
+    def _load_all(self) -> None:
         self._is_up = False
         self._definitions.clear()
         self._revisions.clear()
         for run_id, owner in runs.live_owners(self._port.reader):
             if run_id not in self.live:
-                self.asleep[run_id] = _asleep(owner)
+                self.evicted[run_id] = _evicted_run(owner)
         self._check_published()
-        self._look_at_own()
-        self._agenda.add_backlog(self.asleep)
+        self._schedule_own()
+        self._agenda.add_backlog(self.evicted)
         self._work()
 
     def replaced(self, amended: str = "") -> None:
@@ -207,119 +207,125 @@ class Executor:
         Attempts continue if their run's epoch is unchanged, except those of the workflow ``amended``.
         """
         kept: list[tuple[CachedRun, Run, list[bytes]]] = []
-        for live in [*self.live.values()]:
-            known = live.core.run
-            if known.owner != self._node or (live.core.idle() and not live.cut):
+        for cached in [*self.live.values()]:
+            previous = cached.core.run
+            if previous.owner != self._node or (cached.core.idle() and not cached.lost_attempt):
                 continue
-            if known.name == amended or (missed := self._missed(live)) is None:
-                self._cut[live.id] = known.epoch
+            if previous.name == amended or (missed := self._missed_events(cached)) is None:
+                self._lost_attempts[cached.id] = previous.epoch
             else:
-                kept.append((self.live.pop(live.id), *missed))
-        self._drop_all(keep_alarms=bool(kept))
-        for live, run, events in kept:
-            self.live[live.id] = live
-            if live.vault is not None:
-                live.vault.backlog.clear()
-            known = live.core.run
-            self._feed(live, Committed(run, known.length, events))
-            live.core.resubmit()
-            if run.fault != known.fault or (not events and run != known):
+                kept.append((self.live.pop(cached.id), *missed))
+        self._close_all(keep_alarms=bool(kept))
+        for cached, run, events in kept:
+            self.live[cached.id] = cached
+            if cached.vault is not None:
+                cached.vault.backlog.clear()
+            previous = cached.core.run
+            self._feed(cached, Committed(run, previous.length, events))
+            cached.core.resubmit()
+            if run.fault != previous.fault or (not events and run != previous):
                 self._parked(run)
-        self._load()
-        self._cut = {run_id: epoch for run_id, epoch in self._cut.items() if self.is_live(run_id)}
+        self._load_all()
+        self._lost_attempts = {
+            run_id: epoch for run_id, epoch in self._lost_attempts.items() if self.is_live(run_id)
+        }
 
-    def _missed(self, live: CachedRun) -> tuple[Run, list[bytes]] | None:
+    def _missed_events(self, cached: CachedRun) -> tuple[Run, list[bytes]] | None:
         """Return a run's record from a snapshot and the events that it skipped, or None if it must be rebuilt."""
-        reader, known = self._port.reader, live.core.run
-        run = runs.find(reader, live.id)
-        if run is None or not run.live or live.core.replay is None:
+        reader, previous = self._port.reader, cached.core.run
+        run = runs.find(reader, cached.id)
+        if run is None or not run.live or cached.core.replay is None:
             return None
-        if (run.epoch, run.generation) != (known.epoch, known.generation):
+        if (run.epoch, run.generation) != (previous.epoch, previous.generation):
             return None
-        events = runs.history(reader, live.id, known.length)
-        if chained(known.chain, events) != run.chain:
+        events = runs.history(reader, cached.id, previous.length)
+        if chained(previous.chain, events) != run.chain:
             return None
-        return run, events if run.beside == known.beside else [*events, *runs.beside(reader, run)]
+        return run, events if run.beside == previous.beside else [
+            *events,
+            *runs.beside(reader, run),
+        ]
 
     def close(self) -> None:
         """Close all replays and cancel all attempts. Work that was not settled will run again."""
         self._closed = self._driver.closed = True
-        self._drop_all()
+        self._close_all()
 
-    def _drop_all(self, *, keep_alarms: bool = False) -> None:
-        for live in self.live.values():
-            self._drop(live)
+    def _close_all(self, *, keep_alarms: bool = False) -> None:
+        for cached in self.live.values():
+            self._close_run(cached)
         self.live.clear()
-        self.asleep.clear()
+        self.evicted.clear()
         self._agenda.clear()
         if not keep_alarms:
             self._alarms.clear()
-        self._behind.clear()
+        self._missing_definition.clear()
         self._slow.clear()
         self._young.clear()
-        self._census = None
+        self._step_counts = None
 
     def is_live(self, run_id: RunId) -> bool:
         """Return whether a run has not ended, as far as this node knows."""
-        return run_id in self.live or run_id in self.asleep
+        return run_id in self.live or run_id in self.evicted
 
     def count(self) -> int:
         """Return the number of live runs."""
-        return len(self.live) + len(self.asleep)
+        return len(self.live) + len(self.evicted)
 
     def owners(self) -> Counter[NodeId]:
         """Return the number of live runs that each node owns."""
-        found = Counter(map(attrgetter("owner"), self.asleep.values()))
+        found = Counter(map(attrgetter("owner"), self.evicted.values()))
         return found + Counter(each.core.run.owner for each in self.live.values())
 
     def census(self) -> StepCounts:
         """Return the counts of this node's runs by step. The caller must recount the stale runs."""
-        if self._census is None:
-            self._census = StepCounts()
-            self._census.stale.update(self.live, self.asleep)
-        return self._census
+        if self._step_counts is None:
+            self._step_counts = StepCounts()
+            self._step_counts.stale.update(self.live, self.evicted)
+        return self._step_counts
 
     def spots(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
         """Return a run's pending steps, if known here. ``wake`` loads the run first, unless it is young."""
         if wake and run_id not in self._young:
             self.attempted(run_id)
-        if (live := self.live.get(run_id)) is not None:
-            return spots_of(live.core.replay)
-        asleep = self.asleep.get(run_id)
-        return () if asleep is None else asleep.spots
+        if (cached := self.live.get(run_id)) is not None:
+            return pending_steps_of(cached.core.replay)
+        evicted = self.evicted.get(run_id)
+        return () if evicted is None else evicted.spots
 
     def _owner_of(self, run_id: RunId) -> NodeId:
         """Return the owner of a run, or `NOBODY` if the run is not live."""
-        if (live := self.live.get(run_id)) is not None:
-            return live.core.run.owner
-        asleep = self.asleep.get(run_id)
-        return NOBODY if asleep is None else asleep.owner
+        if (cached := self.live.get(run_id)) is not None:
+            return cached.core.run.owner
+        evicted = self.evicted.get(run_id)
+        return NOBODY if evicted is None else evicted.owner
 
     def waiting_for(self, run_id: RunId) -> str:
         """Describe what a run is waiting for. Return an empty string if it is not waiting or that is unknown."""
-        if (live := self.live.get(run_id)) is not None:
-            return live.core.waiting_for()
-        asleep = self.asleep.get(run_id)
-        return "" if asleep is None else asleep.waiting_for
+        if (cached := self.live.get(run_id)) is not None:
+            return cached.core.waiting_for()
+        evicted = self.evicted.get(run_id)
+        return "" if evicted is None else evicted.waiting_for
 
     def attempted(self, run_id: RunId) -> list[tuple[ComputeWait, Millis]]:
         """Return the steps of a run that are being attempted; see `RunOwner.attempted`."""
-        asleep = self.asleep.get(run_id)
-        if asleep is not None and not asleep.waiting_for:
-            self._awaken(run_id)  # It was not waiting when it was evicted, or it was never loaded.
+        evicted = self.evicted.get(run_id)
+        if evicted is not None and not evicted.waiting_for:
+            # It was not waiting when it was evicted, or it was never loaded.
+            self._load_run(run_id)
             if len(self.live) > self.generators_max:
                 self._work_soon()
-        live = self.live.get(run_id)
-        return [] if live is None else live.core.attempted()
+        cached = self.live.get(run_id)
+        return [] if cached is None else cached.core.attempted()
 
     async def decrypted(self, run_id: RunId) -> None:
         """Wait up to 0.2 s for an encrypted run to be replayed on this node, so that it can be shown."""
         self.attempted(run_id)
         for _ in range(40):
-            live = self.live.get(run_id)
-            if live is None or live.vault is None or self.problem(run_id):
+            cached = self.live.get(run_id)
+            if cached is None or cached.vault is None or self.problem(run_id):
                 return
-            if live.core.replay is not None and not live.vault.backlog:
+            if cached.core.replay is not None and not cached.vault.backlog:
                 return
             await asyncio.sleep(0.005)
 
@@ -334,65 +340,64 @@ class Executor:
 
     def problem(self, run_id: RunId) -> str:
         """Return why this node cannot replay a run, or an empty string if it can."""
-        live = self.live.get(run_id)
-        if live is not None and live.vault is not None:
-            return live.vault.problem or live.core.stuck or live.core.bug()
-        return "" if live is None else live.core.stuck
+        cached = self.live.get(run_id)
+        if cached is not None and cached.vault is not None:
+            return cached.vault.problem or cached.core.stuck or cached.core.bug()
+        return "" if cached is None else cached.core.stuck
 
     # -------------------------------------------------------------- the cache
-    def _awaken(self, run_id: RunId) -> CachedRun:
+    def _load_run(self, run_id: RunId) -> CachedRun:
         """Load an evicted run into the cache by replaying its stored history."""
         run = runs.find(self._port.reader, run_id)
         assert run is not None, "an index names a run that is not there"
-        del self.asleep[run_id]
+        del self.evicted[run_id]
         if run.encrypted:
-            return self._awaken_encrypted(run)
-        live = self.live[run_id] = CachedRun(
-            run_id, RunOwner(self._node, run, self._around, refusal=self._refusal)
+            return self._load_encrypted(run)
+        cached = self.live[run_id] = CachedRun(
+            run_id, RunOwner(self._node, run, self._env, refusal=self._refusal)
         )
-        self._build(live)
-        return live
+        self._build(cached)
+        return cached
 
-    def _awaken_encrypted(self, run: Run) -> CachedRun:
-        core = RunOwner(self._node, run, self._around, events_max=EVENTS_MAX, refusal=self._refusal)
-        live = self.live[run.id] = CachedRun(run.id, core)
+    def _load_encrypted(self, run: Run) -> CachedRun:
+        core = RunOwner(self._node, run, self._env, events_max=EVENTS_MAX, refusal=self._refusal)
+        cached = self.live[run.id] = CachedRun(run.id, core)
         try:
             sealer = self._port.sealer()
         except CodecFailed as error:
             core.stuck = str(error)
-            return live
-        core.opened = live.vault = Vault(sealer, run, partial(self._opened, run.id))
-        self._build(live)
-        return live
+            return cached
+        core.decrypted = cached.vault = Vault(sealer, run, partial(self._on_decrypted, run.id))
+        self._build(cached)
+        return cached
 
-    def _opened(self, run_id: RunId) -> None:
+    def _on_decrypted(self, run_id: RunId) -> None:
         self._agenda.add(run_id)
         self._work_soon()
 
-    def _is_open(self, live: CachedRun, vault: Vault) -> bool:
+    def _is_open(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed an encrypted run its decrypted events. Return whether all that its owner may read is decrypted."""
-        core, reader = live.core, self._port.reader
-        if core.replay is None and not (core.stuck or core.slow) and vault.has(()):
-            self._build(live)
-        if core.replay is None and live.definition is not None:
-            vault.has(
-                runs.live_history(reader, live.id)
-            )  # Needed to check other versions against it.
-        if vault.backlog and not self._feed_backlog(live, vault):
+        core, reader = cached.core, self._port.reader
+        if core.replay is None and not (core.stuck or core.slow) and vault.ensure_decrypted(()):
+            self._build(cached)
+        if core.replay is None and cached.definition is not None:
+            # Needed to check other versions against it.
+            vault.ensure_decrypted(runs.live_history(reader, cached.id))
+        if vault.backlog and not self._feed_backlog(cached, vault):
             return False
         sealed = []
         for wait in () if core.replay is None else core.replay.waits.values():
             if isinstance(wait, (SignalWait, UpdateWait)):
                 oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
-                mail = oldest(reader, live.id, wait.effect.name)
+                mail = oldest(reader, cached.id, wait.effect.name)
                 if mail and (payload := sealed_in(mail[1])):
                     sealed.append(payload)
-        return vault.has(sealed)
+        return vault.ensure_decrypted(sealed)
 
-    def _feed_backlog(self, live: CachedRun, vault: Vault) -> bool:
+    def _feed_backlog(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed an encrypted run its backlog. Return False if the backlog is not fully decrypted yet."""
-        core = live.core
-        if not vault.has(
+        core = cached.core
+        if not vault.ensure_decrypted(
             data for each in vault.backlog if isinstance(each, Committed) for data in each.events
         ):
             return False
@@ -402,44 +407,46 @@ class Executor:
             if isinstance(each, Committed):
                 fed += each.events
                 plain = Committed(each.run, each.base, [*map(vault.event, each.events)])
-                self._follow(live, partial(core.step, plain))
+                self._run_guarded(cached, partial(core.step, plain))
             else:
                 core.step(each)
-        vault.fed(fed)
+        vault.release(fed)
         return True
 
-    def _history(self, live: CachedRun) -> list[bytes]:
+    def _history(self, cached: CachedRun) -> list[bytes]:
         """Return a run's plaintext events. Raises `Unavailable` while they are still being decrypted."""
-        reader, run, vault = self._port.reader, live.core.run, live.vault
-        events = runs.live_history(reader, live.id)
+        reader, run, vault = self._port.reader, cached.core.run, cached.vault
+        events = runs.live_history(reader, cached.id)
         if not run.encrypted:
             return events
-        if vault is None or not vault.has(events):
-            raise Unavailable(f"run {live.id} is not decrypted yet; try again")
+        if vault is None or not vault.ensure_decrypted(events):
+            raise Unavailable(f"run {cached.id} is not decrypted yet; try again")
         return [*map(vault.event, events)]
 
-    def _build(self, live: CachedRun) -> None:
-        core = live.core
+    def _build(self, cached: CachedRun) -> None:
+        core = cached.core
         try:
             found = self._definition(core.run)
             if found is None:
-                self._behind.add(live.id)
+                self._missing_definition.add(cached.id)
                 return
-            live.definition, core.missing, begin = found
-            if live.vault is not None:
+            cached.definition, core.missing, begin = found
+            if cached.vault is not None:
                 reader, run = self._port.reader, core.run
                 more = (*runs.beside(reader, run), *reuse.events_of(reader, run))
-                if not live.vault.has((*runs.live_history(reader, live.id), *more)):
+                if not cached.vault.ensure_decrypted(
+                    (*runs.live_history(reader, cached.id), *more)
+                ):
                     return
-            events = self._history(live)
-            replay = Replay(live.id, begin, known=events)
+            events = self._history(cached)
+            replay = Replay(cached.id, begin, known=events)
         except RaftoralError as error:
             core.stuck = str(error)
             return
         except BaseException as error:
-            core.stuck = replay_errors.raised(live.id, error)
+            core.stuck = replay_errors.raised(cached.id, error)
             return
-        self._follow(live, lambda: core.begin(replay, events))
+        self._run_guarded(cached, lambda: core.begin(replay, events))
 
     def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
         """Return a run's definition, the code that this node lacks for it, and its entry point."""
@@ -454,9 +461,9 @@ class Executor:
             self._definitions[key] = found
         return found
 
-    def _follow(self, live: CachedRun, replay: Callable[[], None]) -> None:
+    def _run_guarded(self, cached: CachedRun, replay: Callable[[], None]) -> None:
         """Call ``replay`` under the watchdog. If it fails, mark the run as stuck or slow and close it."""
-        core = live.core
+        core = cached.core
         try:
             with self._watchdog:
                 replay()
@@ -465,57 +472,63 @@ class Executor:
                 f"a step computes for more than {self._watchdog.limit_s:g} s at "
                 f"{replay_errors.last_line(error)}; a workflow only decides, so move the work into an activity"
             )
-            self._drop(live)
-            self._try_later(live)
+            self._close_run(cached)
+            self._retry_slow(cached)
         except NonDeterminismError as error:
-            core.stuck = self._departure(live, error)
+            core.stuck = self._divergence(cached, error)
         except RaftoralError as error:
             core.stuck = str(error)
         except BaseException as error:
             # One run must not stop the others. Even a KeyboardInterrupt comes from the workflow's code here.
-            core.stuck = replay_errors.raised(live.id, error)
+            core.stuck = replay_errors.raised(cached.id, error)
         if core.stuck:
-            log.error("run %s stops on this node: %s", live.id, core.stuck, extra=_about(core.run))
-            self._drop(live)
+            log.error(
+                "run %s stops on this node: %s", cached.id, core.stuck, extra=_log_fields(core.run)
+            )
+            self._close_run(cached)
 
-    def _try_later(self, live: CachedRun) -> None:
+    def _retry_slow(self, cached: CachedRun) -> None:
         """Schedule a retry of an aborted step, with backoff. The node may only have been busy."""
-        self._slow[live.id] += 1
-        pause = min(SLOW_AGAIN_MS * 2 ** (self._slow[live.id] - 1), SLOW_AGAIN_MS_MAX)
-        self._alarms.later(live.id, "", Millis(self._port.now() + pause))
+        self._slow[cached.id] += 1
+        delay = min(SLOW_RETRY_MS * 2 ** (self._slow[cached.id] - 1), SLOW_RETRY_MS_MAX)
+        self._alarms.add(cached.id, "", Millis(self._port.now() + delay))
 
-    def _departure(self, live: CachedRun, error: NonDeterminismError) -> str:
-        found = self._definition(live.core.run)
+    def _divergence(self, cached: CachedRun, error: NonDeterminismError) -> str:
+        found = self._definition(cached.core.run)
         assert found is not None, "a run without a definition has no replay"
         try:
-            events = self._history(live)
+            events = self._history(cached)
         except Unavailable:
             return str(error)
-        return replay_errors.departure(error, found[2], events, self._watchdog)
+        return replay_errors.describe_divergence(error, found[2], events, self._watchdog)
 
-    def _drop(self, live: CachedRun) -> None:
+    def _close_run(self, cached: CachedRun) -> None:
         """Close a run's replay under the watchdog, since its `finally` blocks are workflow code too."""
         try:
             with self._watchdog:
-                live.close()
+                cached.close()
         except StepTooLong:
             limit = self._watchdog.limit_s
-            log.exception("run %s: a `finally` block takes over %g s", live.id, limit)
+            log.exception("run %s: a `finally` block takes over %g s", cached.id, limit)
         except BaseException:
-            log.exception("run %s: a `finally` block failed", live.id)
+            log.exception("run %s: a `finally` block failed", cached.id)
 
-    def _put_to_sleep(self) -> None:
+    def _evict(self) -> None:
         """Evict waiting runs, least recently used first, while the cache is over its limit."""
         surplus = len(self.live) - self.generators_max
-        for _ in range(min(2 * surplus, LOOKS_FOR_REST)):
-            run_id, live = next(iter(self.live.items()))
-            if live.core.resting() and surplus > 0 and not (live.vault and live.vault.busy):
-                core = live.core
-                self.asleep[run_id] = _asleep(
-                    core.run.owner, core.waiting_for(), spots_of(core.replay)
+        for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
+            run_id, cached = next(iter(self.live.items()))
+            if (
+                cached.core.is_evictable()
+                and surplus > 0
+                and not (cached.vault and cached.vault.busy)
+            ):
+                core = cached.core
+                self.evicted[run_id] = _evicted_run(
+                    core.run.owner, core.waiting_for(), pending_steps_of(core.replay)
                 )
                 del self.live[run_id]
-                self._drop(live)
+                self._close_run(cached)
                 surplus -= 1
             else:
                 self.live.move_to_end(run_id)
@@ -530,14 +543,14 @@ class Executor:
                     self._settled(event.run, event.base, event.events)
                 case execution.RunCreated(run):
                     if run.id not in self.live:
-                        self.asleep[run.id] = _asleep(run.owner)
+                        self.evicted[run.id] = _evicted_run(run.owner)
                         self._agenda.add(run.id)
                         if run.owner != self._node:
                             self._young[run.id] = self._loop.time()
                         else:
-                            self._tally.started[run.name] += 1
+                            self._counters.started[run.name] += 1
                 case execution.OwnerChanged(run, lost):
-                    self._tally.taken_over += run.owner == self._node and lost not in (
+                    self._counters.taken_over += run.owner == self._node and lost not in (
                         NOBODY,
                         self._node,
                     )
@@ -568,7 +581,7 @@ class Executor:
         if not self._published:
             self._check_published()
         if self._agenda or len(self.live) > self.generators_max:
-            self._together.do(self._work)
+            self._phases.do(self._work)
 
     def _check_published(self) -> None:
         """Start acting on runs once the group has applied this node's current start.
@@ -579,12 +592,12 @@ class Executor:
         if not self._published and self._port.published():
             self._published = True
             self._driver.leaves |= self._node not in runs.members_up(self._port.reader)
-            self._look_at_own()
+            self._schedule_own()
 
-    def _look_at_own(self) -> None:
-        for live in self.live.values():
-            live.core.look_at_all()
-        own = [run_id for run_id, each in self.asleep.items() if each.owner == self._node]
+    def _schedule_own(self) -> None:
+        for cached in self.live.values():
+            cached.core.mark_all()
+        own = [run_id for run_id, each in self.evicted.items() if each.owner == self._node]
         self._agenda.add_backlog((*self.live, *own))
 
     def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
@@ -592,108 +605,115 @@ class Executor:
         if is_own:
             for data in events:
                 if is_kind(data, ActivityEnded):
-                    self._tally.steps[run.name] += 1
-                    self._driver.passed_on.discard(run.id)
+                    self._counters.steps[run.name] += 1
+                    self._driver.refused_elsewhere.discard(run.id)
                 elif is_log(data):
                     self._write_log(run, data)
             if not is_live:
-                self._tally.ended[run.name, run.status] += 1
-        elif is_live and not run.owner and any(map(_is_way_out, events)):
-            self._driver.adopt(
-                run, self._node
-            )  # It may no longer need the step that it is parked on.
-        live = self.live.get(run.id)
+                self._counters.ended[run.name, run.status] += 1
+        elif is_live and not run.owner and any(map(_may_unblock, events)):
+            # It may no longer need the step that it is parked on.
+            self._driver.adopt(run, self._node)
+        cached = self.live.get(run.id)
         if not is_live:
-            self._driver.passed_on.discard(run.id)
+            self._driver.refused_elsewhere.discard(run.id)
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
-            self._cut.pop(run.id, None)
-            if self._census is not None:
-                self._census.drop(run.id)
+            self._lost_attempts.pop(run.id, None)
+            if self._step_counts is not None:
+                self._step_counts.drop(run.id)
             self.live.pop(run.id, None)
-            self.asleep.pop(run.id, None)
-            if live is not None:
-                self._drop(live)
+            self.evicted.pop(run.id, None)
+            if cached is not None:
+                self._close_run(cached)
             return
-        if live is not None or is_own or run.id not in self._young or self._census is not None:
+        if (
+            cached is not None
+            or is_own
+            or run.id not in self._young
+            or self._step_counts is not None
+        ):
             self._agenda.add(run.id)
-        if live is not None:
-            self._feed(live, Committed(run, base, events))
-        elif run.id in self.asleep:
-            self.asleep[run.id] = _asleep(run.owner)  # Its summary is outdated.
+        if cached is not None:
+            self._feed(cached, Committed(run, base, events))
+        elif run.id in self.evicted:
+            self.evicted[run.id] = _evicted_run(run.owner)  # Its summary is outdated.
 
-    def _feed(self, live: CachedRun, committed: Committed) -> None:
-        vault = live.vault
-        if vault is not None and live.core.replay is not None:
+    def _feed(self, cached: CachedRun, committed: Committed) -> None:
+        vault = cached.vault
+        if vault is not None and cached.core.replay is not None:
             if (plain := vault.just_sealed(committed.events)) is None:
                 vault.backlog.append(committed)
                 return
             committed.events = plain
-        self._follow(live, partial(live.core.step, committed))
+        self._run_guarded(cached, partial(cached.core.step, committed))
 
     def _regenerated(self, run: Run) -> None:
         """Evict a run and schedule it for loading, because its cached state belongs to another history."""
         old = self.live.pop(run.id, None)
         if old is not None:
-            self._drop(old)
-            known = old.core.run
-            if old.cut and (known.epoch, known.generation) == (run.epoch, run.generation):
-                self._cut[run.id] = run.epoch
-        self.asleep[run.id] = _asleep(run.owner)
+            self._close_run(old)
+            previous = old.core.run
+            if old.lost_attempt and (previous.epoch, previous.generation) == (
+                run.epoch,
+                run.generation,
+            ):
+                self._lost_attempts[run.id] = run.epoch
+        self.evicted[run.id] = _evicted_run(run.owner)
         self._agenda.add(run.id)
 
     def _owner_changed(self, run: Run, lost: NodeId) -> None:
         self._agenda.add_backlog((run.id,))
         if run.owner == self._node and run.refused:
-            self._driver.passed_on.add(run.id)
+            self._driver.refused_elsewhere.add(run.id)
         else:
-            self._driver.passed_on.discard(run.id)
+            self._driver.refused_elsewhere.discard(run.id)
         if not run.owner:
-            log.warning("run %s is parked: %s", run.id, run.reason, extra=_about(run))
-        if (asleep := self.asleep.get(run.id)) is not None:
-            self.asleep[run.id] = _asleep(run.owner, asleep.waiting_for, asleep.spots)
-        live = self.live.get(run.id)
-        if live is None or run.epoch <= live.core.run.epoch:
+            log.warning("run %s is parked: %s", run.id, run.reason, extra=_log_fields(run))
+        if (evicted := self.evicted.get(run.id)) is not None:
+            self.evicted[run.id] = _evicted_run(run.owner, evicted.waiting_for, evicted.spots)
+        cached = self.live.get(run.id)
+        if cached is None or run.epoch <= cached.core.run.epoch:
             return
-        lags = live.vault is not None and live.vault.backlog
-        if lags or live.core.slow or (lost == self._node and live.core.replay is not None):
+        lags = cached.vault is not None and cached.vault.backlog
+        if lags or cached.core.slow or (lost == self._node and cached.core.replay is not None):
             # Another node owns the run now. Rebuild it from the committed history after all events of this batch
             # have been processed.
             self._regenerated(run)
             return
-        live.give_up_attempts()
-        live.cut = False  # The group has counted the lost attempt.
-        live.core.step(OwnerChanged(run))
+        cached.abandon_attempts()
+        cached.lost_attempt = False  # The group has counted the lost attempt.
+        cached.core.step(OwnerChanged(run))
 
     def _parked(self, run: Run) -> None:
         """Handle a run that the group has parked for a bug in its code, or has released for another try."""
         self._agenda.add(run.id)
-        live = self.live.get(run.id)
-        if live is None:
+        cached = self.live.get(run.id)
+        if cached is None:
             return
-        if live.core.bug() and not run.fault:
+        if cached.core.bug() and not run.fault:
             self._regenerated(run)
-        elif live.vault is not None and live.vault.backlog:
-            live.vault.backlog.append(Parked(run))
+        elif cached.vault is not None and cached.vault.backlog:
+            cached.vault.backlog.append(Parked(run))
         else:
-            live.core.step(Parked(run))
+            cached.core.step(Parked(run))
 
     def _signalled(self, run_id: RunId, name: str) -> None:
         self._agenda.add(run_id)
-        live = self.live.get(run_id)
-        if live is not None:
-            live.core.step(MailArrived(name))
+        cached = self.live.get(run_id)
+        if cached is not None:
+            cached.core.step(MailArrived(name))
 
     def _write_log(self, run: Run, data: bytes) -> None:
         """Write a run's `Log` event to the node's log, with the file and line that yielded it."""
-        line, live = decode(data), self.live.get(run.id)
+        line, cached = decode(data), self.live.get(run.id)
         assert isinstance(line, Logged)
-        replay = None if live is None else live.core.replay
+        replay = None if cached is None else cached.core.replay
         place = None if replay is None else replay.logged_at.pop(line.path, None)
         if log.isEnabledFor(logging.INFO):
             file, number = place or (run.name, 0)
             args = run.id, "encrypted" if run.encrypted else visible(line.text)
-            extra = {**_about(run), "step": line.path}
+            extra = {**_log_fields(run), "step": line.path}
             record = log.makeRecord(
                 log.name, logging.INFO, file, number, "run %s: %s", args, None, run.name, extra
             )
@@ -708,7 +728,7 @@ class Executor:
         until = clock() + SLICE_S
         while (run_id := agenda.next()) is not None:
             try:
-                self._look_at(run_id)
+                self._process(run_id)
             except Exception as error:
                 if run_id not in self.live:
                     raise
@@ -717,70 +737,75 @@ class Executor:
                 self._work_soon()
                 break
         if self._driver.settlements:
-            self._together.do(self._driver.flush)
+            self._phases.do(self._driver.flush)
         if len(self.live) > self.generators_max:
-            self._put_to_sleep()
+            self._evict()
 
     def _work_soon(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._scheduled_work)
 
-    def _turn(self) -> None:
+    def _scheduled_work(self) -> None:
         self._scheduled = False
         self._work()
 
-    def _look_at(self, run_id: RunId) -> None:
-        if self._census is not None and self.is_live(run_id):
-            self._census.stale.add(run_id)
-        live = self.live.get(run_id)
-        if live is None:
-            asleep = self.asleep.get(run_id)
+    def _process(self, run_id: RunId) -> None:
+        if self._step_counts is not None and self.is_live(run_id):
+            self._step_counts.stale.add(run_id)
+        cached = self.live.get(run_id)
+        if cached is None:
+            evicted = self.evicted.get(run_id)
             full = len(self.live) >= self.generators_max
-            acts = self._published and asleep is not None and asleep.owner == self._node
-            if asleep is None or ((full or run_id in self._young) and not acts):
+            acts = self._published and evicted is not None and evicted.owner == self._node
+            if evicted is None or ((full or run_id in self._young) and not acts):
                 return
-            live = self._awaken(run_id)
+            cached = self._load_run(run_id)
         else:
             self.live.move_to_end(run_id)
-        if live.vault is not None and not self._is_open(live, live.vault):
+        if cached.vault is not None and not self._is_open(cached, cached.vault):
             return
-        if self._cut.get(run_id) == live.core.run.epoch:
+        if self._lost_attempts.get(run_id) == cached.core.run.epoch:
             # Only a new epoch gives the next attempt a new number.
-            live.cut = True
-            if not live.core.leaving:
-                self._driver.hand_over(live, self._node, "it had to be rebuilt", planned=True)
+            cached.lost_attempt = True
+            if not cached.core.leaving:
+                self._driver.hand_over(cached, self._node, "it had to be rebuilt", planned=True)
         elif (
-            self._published and not self._chooses_version(live) and not self._takes_correction(live)
+            self._published
+            and not self._chooses_version(cached)
+            and not self._takes_correction(cached)
         ):
-            self._driver.act(live)
+            self._driver.act(cached)
 
-    def _chooses_version(self, live: CachedRun) -> bool:
+    def _chooses_version(self, cached: CachedRun) -> bool:
         """Move a run that continued with ``on_newest`` to the version that new runs use, if it is compatible."""
-        run = live.core.run
-        if not run.newest or run.owner != self._node or live.definition is None:
+        run = cached.core.run
+        if not run.newest or run.owner != self._node or cached.definition is None:
             return False
-        if live.core.idle():
+        if cached.core.idle():
             newest, index = self._port.newest(run)
             if (
                 newest is None
                 or self._loader.missing(newest)
-                or (newest != live.definition and self._unfit(live, newest, other_undo=True))
+                or (
+                    newest != cached.definition
+                    and self._incompatibility(cached, newest, other_undo=True)
+                )
             ):
-                newest = live.definition
+                newest = cached.definition
             # A failed proposal is retried, by the next owner at the latest.
-            self._driver.migrate(live, newest, index).add_done_callback(lambda f: f.exception())
+            self._driver.migrate(cached, newest, index).add_done_callback(lambda f: f.exception())
         return True
 
     def amended(self) -> None:
         """Check this node's runs against the amended code of their versions."""
         self._revisions.clear()
-        self._look_at_own()
+        self._schedule_own()
         self._work_soon()
 
-    def _takes_correction(self, live: CachedRun) -> bool:
+    def _takes_correction(self, cached: CachedRun) -> bool:
         """Move an idle run to the newest revision of its version, if it is compatible."""
-        run, own = live.core.run, live.definition
+        run, own = cached.core.run, cached.definition
         if run.owner != self._node or own is None:
             return False
         if own.meaning_hash not in self._revisions:
@@ -788,84 +813,86 @@ class Executor:
         new, index = self._revisions[own.meaning_hash]
         if (
             new is None
-            or new.meaning_hash in (own.meaning_hash, live.unfit)
-            or not live.core.idle()
+            or new.meaning_hash in (own.meaning_hash, cached.incompatible_hash)
+            or not cached.core.idle()
         ):
             return False
-        if why := self._loader.missing(new) or self._unfit(live, new, other_undo=True):
+        if reason := self._loader.missing(new) or self._incompatibility(
+            cached, new, other_undo=True
+        ):
             log.warning(
                 "run %s stays on the code that %s had before: %s",
                 run.id,
                 new,
-                why,
-                extra=_about(run),
+                reason,
+                extra=_log_fields(run),
             )
-            live.unfit = new.meaning_hash
+            cached.incompatible_hash = new.meaning_hash
             return False
-        self._driver.migrate(live, new, index).add_done_callback(lambda f: f.exception())
+        self._driver.migrate(cached, new, index).add_done_callback(lambda f: f.exception())
         return True
 
-    def _attempted(self, run_ids: list[RunId]) -> None:
+    def _on_progress(self, run_ids: list[RunId]) -> None:
         """Schedule runs whose attempts have made progress or ended."""
         for run_id in run_ids:
             self._agenda.add(run_id)
-        self._together.do(self._work)
+        self._phases.do(self._work)
 
     # -------------------------------------------------------------- timers and ticks
-    def _ring(self) -> None:
+    def _fire_alarms(self) -> None:
         for run_id, path in self._alarms.due():
             self._agenda.add(run_id)
-            if (live := self.live.get(run_id)) is None:
+            if (cached := self.live.get(run_id)) is None:
                 continue
-            if live.core.slow:
-                self._regenerated(live.core.run)
+            if cached.core.slow:
+                self._regenerated(cached.core.run)
             else:
-                live.core.step(TimeReached(path))
+                cached.core.step(TimeReached(path))
         self._work()
 
     def tick(self, *, leaves_cluster: bool = False) -> None:
         """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
         self._driver.has_deadline = self._stops or leaves_cluster
-        if self._is_up and not (self.live or self.asleep or self._stops):
+        if self._is_up and not (self.live or self.evicted or self._stops):
             return
         self.catalog_changed()
         self._check_published()
-        self._grow_up()
-        self._note_heartbeats()
-        self._ring()
+        self._follow_old_runs()
+        self._report_heartbeats()
+        self._fire_alarms()
         for run_id in [*self._driver.to_adopt]:
             self._driver.adopt(self._driver.to_adopt.pop(run_id), self._node)
         if self._published:
             self._send_away_if_it_leaves(runs.members_up(self._port.reader))
             self._is_up = not self._driver.leaves
         if self._driver.leaves and self._driver.has_deadline:
-            for live in self.live.values():
-                self._driver.end_what_rests(live)
+            for cached in self.live.values():
+                self._driver.end_blocked_attempts(cached)
 
-    def _grow_up(self) -> None:
+    def _follow_old_runs(self) -> None:
         """Load other nodes' runs that are older than `YOUNG_S`, so that they are ready for a takeover."""
-        before = self._loop.time() - YOUNG_S
-        while self._young and next(iter(self._young.values())) <= before:
+        cutoff = self._loop.time() - YOUNG_S
+        while self._young and next(iter(self._young.values())) <= cutoff:
             run_id = next(iter(self._young))
             del self._young[run_id]
             self._agenda.add_backlog((run_id,))
 
-    def _note_heartbeats(self) -> None:
+    def _report_heartbeats(self) -> None:
         """Propose the progress of running attempts, so that the next owner does not have to start over."""
         if self._loop.time() < self._heartbeats_at:
             return
         self._heartbeats_at = self._loop.time() + HEARTBEATS_EVERY_S
-        for run_id, live in self.live.items():
-            if live.attempts and self._driver.note_heartbeats(live):
+        for run_id, cached in self.live.items():
+            if cached.attempts and self._driver.report_heartbeats(cached):
                 self._agenda.add(run_id)
 
     def catalog_changed(self) -> None:
         """Retry the runs whose definitions were missing."""
-        for run_id in list(self._behind):
-            self._behind.discard(run_id)
-            live = self.live.get(run_id)
-            if live is not None and live.core.replay is None:
-                self._build(live)
+        for run_id in list(self._missing_definition):
+            self._missing_definition.discard(run_id)
+            cached = self.live.get(run_id)
+            if cached is not None and cached.core.replay is None:
+                self._build(cached)
                 self._agenda.add(run_id)
         if self._agenda:
             self._work_soon()
@@ -881,41 +908,43 @@ class Executor:
         """
         if not self.is_live(run_id):
             raise Unavailable(f"run {run_id} has just ended, or has not begun here; try again")
-        live = self.live.get(run_id) or self._awaken(run_id)
-        run = live.core.run
+        cached = self.live.get(run_id) or self._load_run(run_id)
+        run = cached.core.run
         if missing := self._loader.missing(definition):
             raise RunConflict(f"run {run_id} stays on version {run.version}: {missing}").quoting("")
-        lags = live.vault is not None and (
-            live.vault.busy or not (live.core.replay or live.core.stuck or live.core.slow)
+        lags = cached.vault is not None and (
+            cached.vault.busy or not (cached.core.replay or cached.core.stuck or cached.core.slow)
         )
-        is_free = not run.owner or (run.owner == self._node and live.core.idle())
+        is_free = not run.owner or (run.owner == self._node and cached.core.idle())
         if lags or not self._published or not is_free:
             raise Unavailable(
                 f"run {run_id} stays on version {run.version}: a step of it is under way; try again"
             )
-        unfit = self._unfit(live, definition, other_undo=other_undo)
-        if unfit:
-            raise RunConflict(f"run {run_id} does not fit {definition}").quoting(unfit)
-        return self._driver.migrate(live, definition, index)
+        reason = self._incompatibility(cached, definition, other_undo=other_undo)
+        if reason:
+            raise RunConflict(f"run {run_id} does not fit {definition}").quoting(reason)
+        return self._driver.migrate(cached, definition, index)
 
-    def _unfit(self, live: CachedRun, definition: Definition, *, other_undo: bool) -> str:
+    def _incompatibility(
+        self, cached: CachedRun, definition: Definition, *, other_undo: bool
+    ) -> str:
         """Return why a run cannot continue on ``definition``, or an empty string if it can."""
-        events, begin = self._history(live), self._loader.start(definition)
-        replay = Replay(live.id, begin, known=events)
+        events, begin = self._history(cached), self._loader.start(definition)
+        replay = Replay(cached.id, begin, known=events)
         try:
             started = decode(events[0])
             assert isinstance(started, RunStarted), "it is the first event of each history"
             self._loader.check_started(definition, started)
             with self._watchdog:
                 replay.feed_all(events)
-            if live.core.replay is not None and not other_undo:
-                return undone_otherwise(live.core.replay, replay)
+            if cached.core.replay is not None and not other_undo:
+                return undone_otherwise(cached.core.replay, replay)
         except NonDeterminismError as error:
-            return replay_errors.in_short(error, begin, events, self._watchdog)
+            return replay_errors.summarize_divergence(error, begin, events, self._watchdog)
         except InvalidInput as error:
             return str(error)
         except BaseException as error:
-            return replay_errors.raised(live.id, error)
+            return replay_errors.raised(cached.id, error)
         finally:
             with suppress(BaseException), self._watchdog:
                 replay.close()
@@ -927,7 +956,7 @@ class Executor:
 
     def under_way(self) -> list[Attempt]:
         """Return the attempts that are running on this node."""
-        return [attempt for live in self.live.values() for attempt in live.attempts.values()]
+        return [attempt for cached in self.live.values() for attempt in cached.attempts.values()]
 
     def is_free(self) -> bool:
         """Return whether this node can stop: it has no work in flight and no runs to hand over in this group.
@@ -942,8 +971,8 @@ class Executor:
         up = runs.members_up(self._port.reader)
         if {*up} - {self._node}:
             return self._node not in up and not any(runs.owned_ids(self._port.reader, self._node))
-        own = [live for live in self.live.values() if live.core.run.owner == self._node]
-        return all(live.core.idle() for live in own)
+        own = [cached for cached in self.live.values() if cached.core.run.owner == self._node]
+        return all(cached.core.idle() for cached in own)
 
     def _send_away_if_it_leaves(self, up: list[NodeId]) -> None:
         """Hand over this node's runs if the group has marked it as down."""
@@ -951,26 +980,26 @@ class Executor:
         if self._node not in up:
             self._send_away(up)
         elif left and not self._stops:
-            self._look_at_own()  # It was marked down only briefly, and started nothing in that time.
+            self._schedule_own()  # It was marked down only briefly, and started nothing in that time.
             self._work()
 
     def _send_away(self, up: list[NodeId]) -> None:
         """Hand over the idle runs. Runs with work in flight may finish it first."""
         if not up:
             return
-        own = [live for live in self.live.values() if live.core.run.owner == self._node]
-        for live in [live for live in own if live.core.idle()][:LEAVES_PER_TICK]:
-            live.cut |= self._cut.get(live.id) == live.core.run.epoch
-            self._driver.hand_over(live, home_of(live.id, up), "its node leaves", planned=True)
+        own = [cached for cached in self.live.values() if cached.core.run.owner == self._node]
+        for cached in [cached for cached in own if cached.core.idle()][:CACHED_HANDOVERS_PER_TICK]:
+            cached.lost_attempt |= self._lost_attempts.get(cached.id) == cached.core.run.epoch
+            self._driver.hand_over(cached, home_of(cached.id, up), "its node leaves", planned=True)
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
             incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
-            command = TakeOver(self._node, up, ASLEEP_PER_TICK)
+            command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK)
             if self._port.supports("takeover.incarnation"):
-                command = TakeOver(self._node, up, ASLEEP_PER_TICK, True, incarnation)
-            self._port.submit(command.encode(), lambda _answer: None)
+                command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK, True, incarnation)
+            self._port.submit(command.encode(), lambda _response: None)
 
 
-class _Around:
+class _NodeEnvironment:
     """Implements `raftoral.owner.core.OwnerEnvironment` on a node."""
 
     __slots__ = ("_loader", "_port", "_watchdog", "chance")

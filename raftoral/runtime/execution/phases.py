@@ -17,12 +17,12 @@ class PhaseBatch:
 
     def __init__(self) -> None:
         self._depth = 0
-        self._due: dict[Callable[[], None], None] = {}
+        self._deferred: dict[Callable[[], None], None] = {}
 
     def do(self, work: Callable[[], None]) -> None:
         """Call ``work`` now, or when the outermost open block exits."""
         if self._depth:
-            self._due[work] = None
+            self._deferred[work] = None
         else:
             work()
 
@@ -32,8 +32,8 @@ class PhaseBatch:
     def __exit__(self, kind: object, *_: object) -> None:
         try:
             # Work that is added here forms the next phase. After an error, it waits for the next block.
-            while self._depth == 1 and self._due and kind is None:
-                phase, self._due = self._due, {}
+            while self._depth == 1 and self._deferred and kind is None:
+                phase, self._deferred = self._deferred, {}
                 for work in phase:
                     work()
         finally:

@@ -30,11 +30,14 @@ class Port(Protocol):
         ...
 
     def submit(
-        self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
+        self,
+        command: bytes,
+        on_result: Callable[[Result | RaftoralError], None],
+        quiet: bool = False,
     ) -> None:
         """Propose a command to the group's log, without retries.
 
-        ``tell`` is called with the state machine's result, or with the error that prevented one. If ``quiet`` is
+        ``on_result`` is called with the state machine's result, or with the error that prevented one. If ``quiet`` is
         set, other members may apply the command up to one heartbeat later.
         """
         ...
@@ -60,7 +63,7 @@ class Port(Protocol):
         ...
 
     def ask_permit(
-        self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
+        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
         """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.ask`."""
         ...

@@ -25,7 +25,7 @@ EXPLAINED_EVENTS_MAX: Final = 2_000
 """Longer histories are not replayed a second time on the node's loop. Use `raftoral replay` for them."""
 
 
-def departure(
+def describe_divergence(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> str:
     """Describe how this node's code diverges from a history, with the commands to investigate it.
@@ -34,7 +34,7 @@ def departure(
     code behaves differently on each replay, only ``error`` is reported.
     """
     run_id, lines = error.run_id, [str(error)]
-    if found := _explained(error, begin, history, watchdog):
+    if found := _explain(error, begin, history, watchdog):
         lines += [found.words, *(f"  {each}" for each in found.differences)]
     lines.append(
         f"look at it: `raftoral history {run_id} --export run.rhx`, then `raftoral replay run.rhx`"
@@ -42,15 +42,15 @@ def departure(
     return "\n".join(lines)
 
 
-def in_short(
+def summarize_divergence(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> str:
     """Describe in one line how other code diverges from a run's history."""
-    found = _explained(error, begin, history, watchdog)
+    found = _explain(error, begin, history, watchdog)
     return str(error) if found is None else found.words
 
 
-def _explained(
+def _explain(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> Divergence | None:
     if len(history) > EXPLAINED_EVENTS_MAX or isinstance(error, UnreadableValue):
@@ -60,8 +60,8 @@ def _explained(
             return explain(error.run_id, begin, history)
     except (
         BaseException
-    ) as problem:  # Even a KeyboardInterrupt comes from the workflow's code here.
-        log.debug("run %s: no words for its divergence", error.run_id, exc_info=problem)
+    ) as failure:  # Even a KeyboardInterrupt comes from the workflow's code here.
+        log.debug("run %s: no words for its divergence", error.run_id, exc_info=failure)
         return None
 
 

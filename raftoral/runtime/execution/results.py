@@ -57,24 +57,24 @@ class PlainResults:
 class NodeResults(PlainResults):
     """`ResultAccess` on the node that owns the run. Created on the node's loop, and usable from any thread."""
 
-    __slots__ = ("_attempts", "_live", "_loader", "_loop", "_vault", "_wait")
+    __slots__ = ("_attempts", "_cached", "_loader", "_loop", "_vault", "_wait")
 
     def __init__(
-        self, live: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
+        self, cached: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
     ) -> None:
-        self.incarnation = str(live.core.run.started_at)
-        self._live, self._wait, self._loader, self._vault = live, wait, loader, live.vault
+        self.incarnation = str(cached.core.run.started_at)
+        self._cached, self._wait, self._loader, self._vault = cached, wait, loader, cached.vault
         self._attempts, self._loop = attempts, attempts.loop
 
     def is_awaited(self) -> bool:
         """See `ResultAccess`."""
-        replay = self._live.core.replay
+        replay = self._cached.core.replay
         wait = None if replay is None else replay.waits.get(self._wait.path)
         return getattr(wait, "effect", None) is self._wait.effect
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
         """See `ResultAccess`."""
-        effect, definition = self._wait.effect, self._live.definition
+        effect, definition = self._wait.effect, self._cached.definition
         if effect.call.function is None and definition is not None:
             # A call by name is checked against the workflow's declaration, not the function's.
             name = effect.call.activity
@@ -86,8 +86,8 @@ class NodeResults(PlainResults):
         sealer = self._vault.sealer
 
         async def sealed() -> bytes:
-            whole = await sealer.seal(data)
-            return _SEALED + pack(whole, bytes_max=2 * len(whole.data) + 1024)
+            encrypted = await sealer.seal(data)
+            return _SEALED + pack(encrypted, bytes_max=2 * len(encrypted.data) + 1024)
 
         return asyncio.run_coroutine_threadsafe(sealed(), self._loop)
 

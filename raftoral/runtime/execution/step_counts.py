@@ -32,15 +32,15 @@ class PendingStep(NamedTuple):
     position: Position
 
 
-def spots_of(replay: Replay | None) -> tuple[PendingStep, ...]:
+def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
     """Return a replay's first pending steps, oldest first. Updates come last, since they are always pending."""
     if replay is None:
         return ()
-    found = [
+    steps = [
         PendingStep(path, *kind_of(wait), *replay.asked_at(path))
         for path, wait in islice(replay.waits.items(), SPOTS_MAX)
     ]
-    return tuple(sorted(found, key=lambda each: each.kind == "update"))
+    return tuple(sorted(steps, key=lambda each: each.kind == "update"))
 
 
 def kind_of(wait: w.Wait) -> tuple[str, str]:
@@ -86,25 +86,25 @@ class StepCounts:
         self.stands: dict[StepCountKey, dict[RunId, int]] = {}
         """For each step, its runs and the time at which each reached it."""
         self._unsorted: set[StepCountKey] = set()
-        self._among: dict[RunId, dict[RunId, int]] = {}
+        self._bucket_of: dict[RunId, dict[RunId, int]] = {}
 
-    def put(self, run_id: RunId, stand: StepCountKey, since: int) -> None:
+    def put(self, run_id: RunId, key: StepCountKey, since: int) -> None:
         """Add a run that is not currently counted."""
-        self._among[run_id] = among = self.stands.setdefault(stand, {})
-        if among and since < next(iter(among.values())):
-            self._unsorted.add(stand)
-        among[run_id] = since
+        self._bucket_of[run_id] = bucket = self.stands.setdefault(key, {})
+        if bucket and since < next(iter(bucket.values())):
+            self._unsorted.add(key)
+        bucket[run_id] = since
 
     def sort(self) -> None:
         """Sort the runs of each step, oldest first. Needed for runs taken over from a lost owner."""
         while self._unsorted:
-            among = self.stands[self._unsorted.pop()]
-            ordered = sorted(among.items(), key=itemgetter(1))
-            among.clear()
-            among.update(ordered)
+            bucket = self.stands[self._unsorted.pop()]
+            ordered = sorted(bucket.items(), key=itemgetter(1))
+            bucket.clear()
+            bucket.update(ordered)
 
     def drop(self, run_id: RunId) -> None:
         """Remove a run from the counts, if it is present."""
         self.stale.discard(run_id)
-        if (among := self._among.pop(run_id, None)) is not None:
-            del among[run_id]
+        if (bucket := self._bucket_of.pop(run_id, None)) is not None:
+            del bucket[run_id]

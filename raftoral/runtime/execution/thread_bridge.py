@@ -28,45 +28,45 @@ class LoopQueue:
     ) -> None:
         self.loop = loop
         self._receive = receive
-        self._things: deque[Any] = deque()
+        self._items: deque[Any] = deque()
         self._woken = False
         self._will_wake = False
         self._context = Context()
         """Not the sender's context: the node and later attempts must not inherit an attempt's run or span."""
-        self._flushing = Context()
+        self._flush_context = Context()
 
-    def send(self, thing: Any) -> bool:
+    def send(self, item: Any) -> bool:
         """Queue an item and wake the loop. Return False if the loop is closed."""
-        self._things.append(thing)
+        self._items.append(item)
         if not self._woken:
             self._wake()
         return not self.loop.is_closed()
 
-    def send_after_turn(self, thing: Any, sender: asyncio.AbstractEventLoop) -> bool:
+    def send_deferred(self, item: Any, sender: asyncio.AbstractEventLoop) -> bool:
         """Like `send`, but defer the wake-up to the next iteration of ``sender``, always the same loop."""
-        self._things.append(thing)
+        self._items.append(item)
         if not self._will_wake:
             self._will_wake = True
-            sender.call_soon(self.flush, context=self._flushing)
+            sender.call_soon(self.flush, context=self._flush_context)
         return not self.loop.is_closed()
 
     def flush(self) -> None:
-        """Wake the receiver for the items that `send_after_turn` has queued."""
+        """Wake the receiver for the items that `send_deferred` has queued."""
         self._will_wake = False
-        if self._things and not self._woken:
+        if self._items and not self._woken:
             self._wake()
 
     def _wake(self) -> None:
         self._woken = True
         with suppress(RuntimeError):
-            self.loop.call_soon_threadsafe(self._turn, context=self._context)
+            self.loop.call_soon_threadsafe(self._deliver, context=self._context)
 
-    def _turn(self) -> None:
+    def _deliver(self) -> None:
         # Clear the flag before counting, so that an item that arrives after the count wakes the loop again.
         self._woken = False
-        take = self._things.popleft
-        if things := [take() for _ in range(len(self._things))]:
-            self._receive(things)
+        take = self._items.popleft
+        if items := [take() for _ in range(len(self._items))]:
+            self._receive(items)
 
 
 class Bridge:
@@ -74,36 +74,39 @@ class Bridge:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._ways: dict[asyncio.AbstractEventLoop, tuple[LoopQueue, LoopQueue]] = {}
+        self._queues: dict[asyncio.AbstractEventLoop, tuple[LoopQueue, LoopQueue]] = {}
         """For each calling loop, the queues to the node and back."""
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` on the node's loop and return its result. Cancelling this call cancels ``work``."""
         caller = asyncio.get_running_loop()
-        there, back = self._ways.get(caller) or self._open(caller)
-        call = _Call(work, caller.create_future(), back)
-        if not there.send_after_turn(call, caller):
+        requests, responses = self._queues.get(caller) or self._open(caller)
+        call = _Call(work, caller.create_future(), responses)
+        if not requests.send_deferred(call, caller):
             work.close()
             raise NodeStopped("this node is not running")
         try:
             return await call.response  # type: ignore[no-any-return]
         except asyncio.CancelledError:
-            there.send(call)
+            requests.send(call)
             raise
         finally:
             del call  # Break a cycle: the error's traceback references this frame.
 
     def flush(self) -> None:
         """Deliver the responses of the last iteration, after the node's loop has stopped."""
-        for _, back in [*self._ways.values()]:
-            back.flush()
+        for _, responses in [*self._queues.values()]:
+            responses.flush()
 
     def _open(self, caller: asyncio.AbstractEventLoop) -> tuple[LoopQueue, LoopQueue]:
-        for loop in [*self._ways]:
+        for loop in [*self._queues]:
             if loop.is_closed():
-                self._ways.pop(loop, None)
-        ways = self._ways[caller] = LoopQueue(self.loop, self._start), LoopQueue(caller, _respond)
-        return ways
+                self._queues.pop(loop, None)
+        queues = self._queues[caller] = (
+            LoopQueue(self.loop, self._start),
+            LoopQueue(caller, _respond),
+        )
+        return queues
 
     def _start(self, calls: Sequence[_Call]) -> None:
         """Start each call, or cancel it if it is sent a second time."""
@@ -117,19 +120,19 @@ class Bridge:
 
 
 class _Call:
-    __slots__ = ("back", "response", "task", "work")
+    __slots__ = ("response", "responses", "task", "work")
 
     def __init__(
-        self, work: Coroutine[Any, Any, Any], response: asyncio.Future[Any], back: LoopQueue
+        self, work: Coroutine[Any, Any, Any], response: asyncio.Future[Any], responses: LoopQueue
     ) -> None:
         self.work = work
         self.response = response
-        self.back = back
+        self.responses = responses
         self.task: asyncio.Task[Any] | None = None
 
     def ended(self, task: asyncio.Task[Any]) -> None:
         error = None if task.cancelled() else task.exception()
-        self.back.send_after_turn((self.response, task, error), task.get_loop())
+        self.responses.send_deferred((self.response, task, error), task.get_loop())
 
 
 def _respond(

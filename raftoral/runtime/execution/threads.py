@@ -30,9 +30,9 @@ class DaemonPool(ThreadPoolExecutor):
     It subclasses `ThreadPoolExecutor` only because `loop.set_default_executor` requires that.
     """
 
-    def __init__(self, most: int, name: str) -> None:
-        super().__init__(most)
-        self._most = most
+    def __init__(self, size: int, name: str) -> None:
+        super().__init__(size)
+        self._size = size
         self._name = name
         self._changed = threading.Condition(threading.Lock())
         self._jobs: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
@@ -47,7 +47,7 @@ class DaemonPool(ThreadPoolExecutor):
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             job = partial(_run, future, partial(fn, *args, **kwargs))
-            may_grow = len(self._jobs) >= self._idle and len(self._started) < self._most
+            may_grow = len(self._jobs) >= self._idle and len(self._started) < self._size
             if not (may_grow and self._grow(job)):
                 self._jobs.append((future, job))
                 self._changed.notify()
@@ -99,17 +99,17 @@ def _run(future: Future[T], call: Callable[[], T]) -> None:
 
 
 class Threads:
-    """A pool of up to ``most`` threads for each activity, so that slow activities never block others."""
+    """A pool of up to ``size`` threads for each activity, so that slow activities never block others."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, size: int) -> None:
+        self._size = size
         self._pools: dict[str, DaemonPool] = {}
 
     def submit(self, activity: str, work: Callable[..., None], *args: Any) -> Future[None]:
         """Run ``work`` in the activity's pool, immediately if a thread is free or can be started."""
         pool = self._pools.get(activity)
         if pool is None:
-            pool = self._pools[activity] = DaemonPool(self._most, f"raftoral-activity-{activity}")
+            pool = self._pools[activity] = DaemonPool(self._size, f"raftoral-activity-{activity}")
         return pool.submit(work, *args)
 
     def close(self) -> None:
@@ -143,7 +143,7 @@ def is_exiting() -> bool:
     return getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()
 
 
-def is_due_to_exit(error: BaseException | None) -> bool:
+def is_caused_by_exit(error: BaseException | None) -> bool:
     """Return whether the interpreter's exit may have caused an exception, or one that it wraps."""
     pending: list[BaseException | None] = [error] if error is not None and is_exiting() else []
     seen: set[int] = set()

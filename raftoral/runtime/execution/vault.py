@@ -29,27 +29,27 @@ log = logging.getLogger("raftoral.encryption")
 T = TypeVar("T")
 R = TypeVar("R")
 
-AGAIN_S: Final = 1.0
+RETRY_DELAY_S: Final = 1.0
 """The delay before retrying a codec that failed."""
 
 EVENTS_MAX: Final = 500
 """The maximum number of events per settlement, so that it stays within an entry's size after encryption."""
 
-AT_ONCE_MAX: Final = 16
+INLINE_MAX: Final = 16
 """The maximum number of events that are encrypted or decrypted without yielding to the loop."""
 
 
 class Vault:
     """The plaintext values of one encrypted run. Implements `raftoral.owner.core.Decrypted`."""
 
-    def __init__(self, sealer: Sealer, run: Run, opened: Callable[[], None]) -> None:
-        """``opened`` is called when a background decryption ends, and `has` should be called again."""
+    def __init__(self, sealer: Sealer, run: Run, on_decrypted: Callable[[], None]) -> None:
+        """``on_decrypted`` is called when a background decryption ends, to prompt another `ensure_decrypted`."""
         self.backlog: deque[Committed | Parked] = deque()
         """Inputs for the run's owner that are waiting for their events to be decrypted."""
         self.problem = ""
         self.sealer = sealer
         self._run = run
-        self._opened = opened
+        self._on_decrypted = on_decrypted
         self._plain: dict[bytes | Sealed, Any] = {}
         self._unsealed: deque[tuple[Settle, Callable[[Settle | RaftoralError], None]]] = deque()
         self._proposed: dict[bytes, bytes] = {}
@@ -73,30 +73,30 @@ class Vault:
         self.backlog.clear()
 
     # -------------------------------------------------------------- decryption
-    def has(self, stored: Iterable[bytes | Sealed]) -> bool:
+    def ensure_decrypted(self, stored: Iterable[bytes | Sealed]) -> bool:
         """Return whether these events and payloads are decrypted. If they are not, start decrypting them."""
         if self._opening is not None:
             return False
-        lacking = []
+        missing = []
         for each in stored:
             if isinstance(each, bytes) and each in self._proposed:
                 self._plain[each] = self._proposed.pop(each)
             elif each not in self._plain:
-                lacking.append(each)
-        if not lacking or self._at_once(self._decrypt, lacking, len(lacking)):
+                missing.append(each)
+        if not missing or self._run_inline(self._decrypt, missing, len(missing)):
             return True
-        self._opening = asyncio.get_running_loop().create_task(self._open(lacking))
+        self._opening = asyncio.get_running_loop().create_task(self._open(missing))
         return False
 
-    def _at_once(
-        self, work: Callable[[T, Sealer], Coroutine[Any, Any, R]], given: T, count: int
+    def _run_inline(
+        self, work: Callable[[T, Sealer], Coroutine[Any, Any, R]], argument: T, count: int
     ) -> R | None:
         """Run ``work`` on ``count`` values synchronously. Return None if it needs a task, which also reports errors."""
         sealer = self.sealer.immediate
-        if sealer is None or count > AT_ONCE_MAX:
+        if sealer is None or count > INLINE_MAX:
             return None
         try:
-            work(given, sealer).send(None)
+            work(argument, sealer).send(None)
         except StopIteration as end:
             return cast("R", end.value)
         except RaftoralError:
@@ -112,16 +112,16 @@ class Vault:
         self._plain[stored[0]] = plain
         return [plain]
 
-    async def _open(self, lacking: list[bytes | Sealed]) -> None:
+    async def _open(self, missing: list[bytes | Sealed]) -> None:
         try:
-            await self._decrypt(lacking, self.sealer)
+            await self._decrypt(missing, self.sealer)
         except RaftoralError as error:
-            await self._wait(error)
+            await self._back_off(error)
         self._opening = None
-        self._opened()
+        self._on_decrypted()
 
-    async def _decrypt(self, lacking: list[bytes | Sealed], sealer: Sealer) -> bool:
-        for each in lacking:
+    async def _decrypt(self, missing: list[bytes | Sealed], sealer: Sealer) -> bool:
+        for each in missing:
             if isinstance(each, Sealed):
                 self._plain[each] = await sealer.open(each)
             else:
@@ -129,18 +129,18 @@ class Vault:
         self.problem = ""
         return True
 
-    async def _wait(self, error: RaftoralError) -> None:
+    async def _back_off(self, error: RaftoralError) -> None:
         if self.problem != str(error):
             self.problem = str(error)
             log.warning("run %s waits on this node: %s", self._run.id, error)
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_DELAY_S)
 
     def event(self, stored: bytes) -> bytes:
         """Return the plaintext of an event that has been decrypted."""
         plain: bytes = self._plain[stored]
         return plain
 
-    def fed(self, events: Iterable[bytes]) -> None:
+    def release(self, events: Iterable[bytes]) -> None:
         """Discard the plaintext of events stored beside the history: they are read once, and are unbounded."""
         for stored in filter(is_beside, events):
             self._plain.pop(stored, None)
@@ -154,11 +154,11 @@ class Vault:
         return plain if plain in map(str.encode, NOTES) else self.sealer.bare(plain)
 
     # -------------------------------------------------------------- encryption
-    def sealed_at_once(self, settle: Settle) -> Settle | None:
+    def seal_inline(self, settle: Settle) -> Settle | None:
         """Encrypt a settlement synchronously. Return None if it needs `seal`, which also reports errors."""
         if self._sealing is not None:
             return None
-        return self._at_once(self._sealed, settle, len(settle.events))
+        return self._run_inline(self._encrypt, settle, len(settle.events))
 
     def seal(self, settle: Settle, done: Callable[[Settle | RaftoralError], None]) -> None:
         """Encrypt a settlement in the background, after those already queued, and pass it to ``done``."""
@@ -170,9 +170,9 @@ class Vault:
         while self._unsealed:
             settle, done = self._unsealed.popleft()
             try:
-                sealed = await self._sealed(settle, self.sealer)
+                sealed = await self._encrypt(settle, self.sealer)
             except CodecFailed as error:
-                await self._wait(error)
+                await self._back_off(error)
                 done(ProposalDropped(str(error)))
             except RaftoralError as error:
                 done(error)
@@ -180,7 +180,7 @@ class Vault:
                 done(sealed)
         self._sealing = None
 
-    async def _sealed(self, settle: Settle, sealer: Sealer) -> Settle:
+    async def _encrypt(self, settle: Settle, sealer: Sealer) -> Settle:
         events = [await sealer.seal_event(data, self._run.search) for data in settle.events]
         if settle.chain not in self._tips:
             self._proposed.clear()  # Leftovers were rejected, or else are decrypted like any other event.

@@ -26,7 +26,7 @@ class StepTooLong(BaseException):
     """Raised inside a workflow's step. It is a `BaseException`, so that `except Exception` cannot swallow it."""
 
 
-class _TakenBack(BaseException):
+class _Withdrawn(BaseException):
     """Replaces a pending `StepTooLong` that came too late, and is caught immediately."""
 
 
@@ -36,11 +36,11 @@ class Watchdog:
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
         self._lock = threading.Lock()
-        self._looks: int | None = None
+        self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
         self._fired = False
         self._watched = 0
-        self._begun = threading.Event()
+        self._step_started = threading.Event()
         """Set when a step starts, so that the watchdog thread can sleep while the node is idle."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="raftoral-watchdog", daemon=True)
@@ -53,7 +53,7 @@ class Watchdog:
     def stop(self) -> None:
         """Stop the watchdog thread."""
         self._stop.set()
-        self._begun.set()
+        self._step_started.set()
         if self._thread.is_alive():
             self._thread.join()
 
@@ -61,54 +61,54 @@ class Watchdog:
         """Start timing the block. `StepTooLong` is raised in it if it exceeds the limit."""
         with self._lock:
             self._fired = False
-            self._looks = 0
-        if not self._begun.is_set():
-            self._begun.set()
+            self._checks = 0
+        if not self._step_started.is_set():
+            self._step_started.set()
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
-            self._looks = None
+            self._checks = None
             if self._fired:
                 # The step may have just finished by itself, so an exception that is still pending must not be raised.
                 self._fired = False
-                self._take_back()
+                self._withdraw()
 
-    def _take_back(self) -> None:
+    def _withdraw(self) -> None:
         # Clearing a pending exception leaves a flag set in CPython 3.11. That slows every call, and under a
         # debugger the first call never returns. So replace the exception with another one, and catch that here.
         try:
-            _raise_in(self._watched, _TakenBack)
+            _raise_in(self._watched, _Withdrawn)
             while True:
                 pass
-        except _TakenBack:
+        except _Withdrawn:
             pass
 
     def each(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items inside one watched block, restarting the time limit for each."""
         for item in items:
-            self._looks = 0
+            self._checks = 0
             yield item
 
     def _watch(self) -> None:
         while not self._stop.wait(self.limit_s / CHECKS_PER_LIMIT):
-            self._begun.clear()
+            self._step_started.clear()
             # `stop` may have set the event just before we cleared it, and nothing would set it again.
-            if not self._stop.is_set() and not self.look():
-                self._begun.wait()
+            if not self._stop.is_set() and not self.check():
+                self._step_started.wait()
 
-    def look(self) -> bool:
+    def check(self) -> bool:
         """Count one check of the current step, and abort the step if it is over the limit.
 
         Returns whether a step is running.
         """
         with self._lock:
-            if self._looks is None:
+            if self._checks is None:
                 return False
-            self._looks += 1
-            if self._looks > CHECKS_PER_LIMIT:
+            self._checks += 1
+            if self._checks > CHECKS_PER_LIMIT:
                 self._fired = True
                 # Restart the count: the step's exception handlers may also compute for too long.
-                self._looks = 0
+                self._checks = 0
                 _raise_in(self._watched, StepTooLong)
             return True
 

@@ -77,16 +77,16 @@ class Worker:
         """Run jobs until the node closes the connection, which exits the process."""
         threading.Thread(target=self._read, daemon=True).start()
         while True:
-            self._do(*self._jobs.get())
+            self._run_job(*self._jobs.get())
 
     def _read(self) -> None:
         try:
             while True:
-                self._take(*self._message())
+                self._handle(*self._read_message())
         finally:
             os._exit(0)  # The node has stopped or was killed, so the result is no longer needed.
 
-    def _take(self, kind: str, *fields: Any) -> None:
+    def _handle(self, kind: str, *fields: Any) -> None:
         if kind == "path":
             sys.path[:] = fields[0]
             self._send(framed("ready"))
@@ -106,11 +106,11 @@ class Worker:
     def _request(self, data: bytes, function: str | None) -> None:
         self._send(framed("result", data, function))
 
-    def _message(self) -> list[Any]:
-        (length,) = LENGTH.unpack(self._bytes(LENGTH.size))
-        return unpack_record(self._bytes(length))
+    def _read_message(self) -> list[Any]:
+        (length,) = LENGTH.unpack(self._read_bytes(LENGTH.size))
+        return unpack_record(self._read_bytes(length))
 
-    def _bytes(self, count: int) -> bytes:
+    def _read_bytes(self, count: int) -> bytes:
         data = bytearray()
         while len(data) < count:
             part = self._connection.recv(count - len(data))
@@ -123,25 +123,25 @@ class Worker:
         with self._sending:
             self._connection.sendall(message)
 
-    def _do(
+    def _run_job(
         self,
         pulse: Pulse,
         place: Sequence[str],
         result: Sequence[Any],
         arguments: bytes,
         attempt: Sequence[Any],
-        more: bytes,
+        extras: bytes,
     ) -> None:
         run_id, generation, path, number, epoch = attempt
-        last, key, of_run, is_exact = cast("list[Any]", unpack(more))
-        rules = rules_of(of_run) if is_exact else for_language(rules_of(of_run))
+        heartbeat, key, rules_number, is_exact = cast("list[Any]", unpack(extras))
+        rules = rules_of(rules_number) if is_exact else for_language(rules_of(rules_number))
         context = ActivityContext(
             RunId(run_id),
             generation,
             path,
             number,
             Epoch(epoch),
-            result_as(last),
+            result_as(heartbeat),
             key,
             pulse,
             rules=rules,
@@ -152,9 +152,11 @@ class Worker:
             function = _find(*place)
             args, kwargs = cast("list[Any]", unpack(arguments))
             _check_binds(function, args, kwargs)
-            args, kwargs = _typed(function, rules, args, kwargs)
+            args, kwargs = _convert_arguments(function, rules, args, kwargs)
             call = partial(function, *args, **kwargs)
-            value = django_support.like_a_request(call)() if django_support.in_use() else call()
+            value = (
+                django_support.with_request_cleanup(call)() if django_support.in_use() else call()
+            )
             ok, data = True, result_bytes(name, function if typed else None, value, rules)
         except BaseException as error:
             trace = "".join(format_exception(error)).encode("utf-8", "replace")
@@ -173,13 +175,13 @@ def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
     """Import the function of an activity. Raises `_Refused` if that fails."""
     try:
         django_support.set_up()
-        found: Any = _main(file) if module == "__main__" else importlib.import_module(module)
+        found: Any = _import_main(file) if module == "__main__" else importlib.import_module(module)
         for part in qualname.split("."):
             found = getattr(found, part)
     except (Exception, SystemExit) as error:
-        why = f"{type(error).__name__}: {error}"
+        reason = f"{type(error).__name__}: {error}"
         raise _Refused(
-            f"cannot be imported as {module}.{qualname} in a worker process: {why}"
+            f"cannot be imported as {module}.{qualname} in a worker process: {reason}"
         ) from error
     function: Callable[..., Any] = found.function if isinstance(found, Activity) else found
     return function
@@ -189,11 +191,11 @@ def _check_binds(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
     """Refuse a call that does not match the function's signature: the files changed after the node started."""
-    if why := unbound(function, len(args), kwargs):
-        raise _Refused(why)
+    if reason := unbound(function, len(args), kwargs):
+        raise _Refused(reason)
 
 
-def _main(file: str) -> ModuleType:
+def _import_main(file: str) -> ModuleType:
     """Import the node's main module under another name, so that its ``__main__`` block does not run."""
     if MAIN not in sys.modules:
         spec = importlib.util.spec_from_file_location(MAIN, file)
@@ -209,7 +211,7 @@ def _main(file: str) -> ModuleType:
     return sys.modules[MAIN]
 
 
-def _typed(
+def _convert_arguments(
     function: Callable[..., Any], rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Convert the arguments to the types that the function declares."""

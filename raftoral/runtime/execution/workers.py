@@ -60,19 +60,19 @@ class Job:
     formatted traceback if the activity raised.
     """
 
-    __slots__ = ("begun", "done", "pulse", "refused", "request", "trace", "worker")
+    __slots__ = ("done", "on_start", "pulse", "refused", "request", "trace", "worker")
 
     def __init__(
         self,
         request: bytes,
         pulse: Pulse,
-        begun: Callable[[], None],
+        on_start: Callable[[], None],
         done: Callable[[bool, Value], None],
         refused: Callable[[str], None],
     ) -> None:
         self.request = request
         self.pulse = pulse
-        self.begun = begun
+        self.on_start = on_start
         self.done = done
         self.refused = refused
         self.trace = ""
@@ -90,7 +90,7 @@ def request_of(
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
     values = context.rules.values
     plain = [values.data([*call.args], "args"), values.data(dict(call.kwargs), "kwargs")]
-    last = EXACT_VALUES.data(context.last_heartbeat)
+    heartbeat = EXACT_VALUES.data(context.last_heartbeat)
     rules = [context.rules.number, values is EXACT_VALUES]
     results = context.pulse.results
     return framed(
@@ -100,15 +100,15 @@ def request_of(
         [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
         pack(plain, floats=True, names=("args", "kwargs")),
         [context.run_id, context.generation, context.path, context.attempt, context.epoch],
-        pack([last, context.idempotency_key, *rules], floats=True),
+        pack([heartbeat, context.idempotency_key, *rules], floats=True),
     )
 
 
 class Workers:
-    """A node's pool of at most ``most`` workers. All methods must be called on the node's loop."""
+    """A node's pool of at most ``size`` workers. All methods must be called on the node's loop."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, size: int) -> None:
+        self._size = size
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[Job] = deque()
         self._workers: set[_Worker] = set()
@@ -121,7 +121,7 @@ class Workers:
         self._waiting.append(job)
         self._assign()
 
-    def ask_to_end(self, job: Job) -> None:
+    def request_stop(self, job: Job) -> None:
         """Notify the job's activity that it is cancelled. It may still keep running."""
         if job.worker is not None:
             job.worker.send(framed("cancel"))
@@ -149,7 +149,7 @@ class Workers:
         while self._waiting and not self._closed:
             if self._idle:
                 self._idle.pop().begin(self._waiting.popleft())
-            elif len(self._workers) < self._most:
+            elif len(self._workers) < self._size:
                 worker = _Worker(self, self._loop)
                 self._workers.add(worker)
                 self.spawn(worker.connect())
@@ -168,29 +168,28 @@ class Workers:
         self._idle.append(worker)
         self._assign()
 
-    def leaves(self, worker: _Worker) -> None:
+    def remove_idle(self, worker: _Worker) -> None:
         """Stop assigning jobs to a worker."""
         if worker in self._idle:
             self._idle.remove(worker)
 
     def lost(self, worker: _Worker) -> None:
         """Clean up after a worker whose connection has closed."""
-        self.leaves(worker)
+        self.remove_idle(worker)
         if not self._closed:
-            self.spawn(self._bury(worker))
+            self.spawn(self._reap(worker))
 
-    async def _bury(self, worker: _Worker) -> None:
+    async def _reap(self, worker: _Worker) -> None:
         code = await self._loop.run_in_executor(None, worker.process.wait)
         self._workers.discard(worker)
         job, worker.job = worker.job, None
         if job is None and not worker.ready and self._waiting:
-            job = (
-                self._waiting.popleft()
-            )  # Otherwise we would respawn forever a process that cannot start.
+            # Otherwise we would respawn forever a process that cannot start.
+            job = self._waiting.popleft()
         if job is not None:
             job.worker = None
-            how = f"by signal {-code}" if code < 0 else f"with code {code}"
-            job.done(False, ["ProcessDied", f"the process of the activity ended {how}", {}])
+            cause = f"by signal {-code}" if code < 0 else f"with code {code}"
+            job.done(False, ["ProcessDied", f"the process of the activity ended {cause}", {}])
         self._assign()
 
 
@@ -202,11 +201,16 @@ class _Worker(asyncio.Protocol):
         self.ready = False
         self._workers = workers
         self._loop = loop
-        self._socket, theirs = socket.socketpair()
-        with theirs:
+        self._socket, child_socket = socket.socketpair()
+        with child_socket:
             self.process = subprocess.Popen(  # noqa: S603 - this interpreter, on our own module
-                [sys.executable, "-m", "raftoral.runtime.execution.worker", str(theirs.fileno())],
-                pass_fds=(theirs.fileno(),),
+                [
+                    sys.executable,
+                    "-m",
+                    "raftoral.runtime.execution.worker",
+                    str(child_socket.fileno()),
+                ],
+                pass_fds=(child_socket.fileno(),),
                 stdin=subprocess.DEVNULL,
                 env=django_support.environment(),
                 # So that Ctrl-C reaches only the node, which then stops its workers.
@@ -229,7 +233,7 @@ class _Worker(asyncio.Protocol):
         if self._idle is not None:
             self._idle.cancel()
         self.job, job.worker = job, self
-        job.begun()
+        job.on_start()
         self.send(job.request)
 
     def send(self, message: bytes) -> None:
@@ -270,12 +274,12 @@ class _Worker(asyncio.Protocol):
             message = bytes(self._buffer[LENGTH.size : end])
             del self._buffer[:end]
             try:
-                self._take(*unpack_record(message))
+                self._handle(*unpack_record(message))
             except (CorruptionError, TypeError, ValueError):
                 self.kill()
                 return
 
-    def _take(self, kind: str, *fields: Any) -> None:
+    def _handle(self, kind: str, *fields: Any) -> None:
         if kind == "beat":
             if self.job is not None:
                 self.job.pulse.beat(fields[0])
@@ -309,5 +313,5 @@ class _Worker(asyncio.Protocol):
     def retire(self) -> None:
         """Close the connection of an idle worker, which makes its process exit."""
         if self.job is None and self._transport is not None:
-            self._workers.leaves(self)
+            self._workers.remove_idle(self)
             self._transport.close()

@@ -38,8 +38,8 @@ class QueueLeader:
         self._now = now
         self._led: dict[GroupId, dict[str, tuple[int, float]] | None] = {}
         """For each group, each session's last turn and when it was first seen. None if no queue is in use."""
-        self._tending: dict[GroupId, asyncio.Task[None]] = {}
-        self._telling: set[asyncio.Task[None]] = set()
+        self._proposals: dict[GroupId, asyncio.Task[None]] = {}
+        self._notifications: set[asyncio.Task[None]] = set()
 
     def leads(self, group: GroupId, leads: bool) -> None:
         """Start or stop maintaining a group's queues when its leadership changes."""
@@ -54,28 +54,28 @@ class QueueLeader:
             if isinstance(event, execution.Permitted):
                 self._permits.permitted(group, event.session, event.number)
                 if group in self._led:
-                    self._tell(group, event)
+                    self._notify(group, event)
             elif isinstance(event, execution.QueuesUsed) and self._led.get(group, 0) is None:
                 self._led[group] = {}
 
-    def _tell(self, group: GroupId, event: execution.Permitted) -> None:
+    def _notify(self, group: GroupId, event: execution.Permitted) -> None:
         """Send a granted permit to the session's node, unless that node applies the group's log itself."""
         session = queues.session(self._routing.state(group), event.session)
         if session is not None and session.node not in self._routing.members(group):
             call = self._routing.call(
                 session.node, "queues.permitted", [group, event.session, event.number]
             )
-            task = asyncio.get_running_loop().create_task(_quietly(call))
-            self._telling.add(task)
-            task.add_done_callback(self._telling.discard)
+            task = asyncio.get_running_loop().create_task(_log_failure(call))
+            self._notifications.add(task)
+            task.add_done_callback(self._notifications.discard)
 
     def tick(self) -> None:
         """Check all queues that are in use."""
         for group, seen in self._led.items():
-            if seen is not None and group not in self._tending:
-                self._look(group, seen)
+            if seen is not None and group not in self._proposals:
+                self._check(group, seen)
 
-    def _look(self, group: GroupId, seen: dict[str, tuple[int, float]]) -> None:
+    def _check(self, group: GroupId, seen: dict[str, tuple[int, float]]) -> None:
         state, loop = self._routing.state(group), asyncio.get_running_loop()
         turns = {each.name: each.turn for each in queues.sessions(state)}
         silent = []
@@ -88,20 +88,20 @@ class QueueLeader:
             del seen[name]
         if silent or queues.may_grant(state, self._now(group)):
             command = TendQueues(silent, [turns[name] for name in silent]).encode()
-            task = loop.create_task(_quietly(self._routing.propose(group, command)))
-            self._tending[group] = task
-            task.add_done_callback(lambda _: self._tending.pop(group, None))
+            task = loop.create_task(_log_failure(self._routing.propose(group, command)))
+            self._proposals[group] = task
+            task.add_done_callback(lambda _: self._proposals.pop(group, None))
         elif not turns:
             self._led[group] = None
 
     def close(self) -> None:
         """Cancel all pending tasks."""
-        for task in [*self._tending.values(), *self._telling]:
+        for task in [*self._proposals.values(), *self._notifications]:
             task.cancel()
         self._led.clear()
 
 
-async def _quietly(work: Coroutine[object, object, object]) -> None:
+async def _log_failure(work: Coroutine[object, object, object]) -> None:
     """Await ``work``, and only log its failure: a later tick or poll makes up for it."""
     try:
         await work

@@ -35,39 +35,39 @@ log = logging.getLogger("raftoral.queues")
 RENEW_S: Final = 2.0
 """The interval at which an idle session renews its lease."""
 
-PAUSE_FIRST_S: Final = 0.05
-PAUSE_MAX_S: Final = 1.0
+RETRY_FIRST_S: Final = 0.05
+RETRY_MAX_S: Final = 1.0
 """The initial and maximum delay before a failed proposal is retried."""
 
-ASKS_MAX: Final = 200
-BACK_MAX: Final = 10_000
+REQUESTS_MAX: Final = 200
+RELEASES_MAX: Final = 10_000
 """The maximum numbers of requests and releases per turn, since an entry is limited to 512 KiB."""
 
 
-LOOK_EVERY_TURNS: Final = 16
+FULL_SYNC_TURNS: Final = 16
 """A busy session fetches the full list of its permits once in this many turns."""
 
-REST_S: Final = 1.0
-END_EVERY_S: Final = 0.05
+DRAIN_TIMEOUT_S: Final = 1.0
+DRAIN_POLL_S: Final = 0.05
 """How long a stopping node waits for its permits to be released, and how often it checks."""
 
 
 class Permit:
     """One call's place in its queue. Once ``held`` is set, the call may run until the permit is released."""
 
-    __slots__ = ("_session", "held", "number", "told")
+    __slots__ = ("_session", "held", "number", "on_change")
 
     def __init__(
-        self, session: _Session, number: int, told: Callable[[Permit, bool], None]
+        self, session: _Session, number: int, on_change: Callable[[Permit, bool], None]
     ) -> None:
         self._session = session
         self.number = number
-        self.told = told
+        self.on_change = on_change
         self.held = False
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release the permit or withdraw the request, once the call has stopped or will not start. Idempotent."""
-        self._session.give_back(self.number)
+        self._session.release(self.number)
 
 
 class Permits:
@@ -85,8 +85,8 @@ class Permits:
         self._declared: dict[Queue, asyncio.Task[Any]] = {}
         routing.serve("queues.permitted", self._serve_permitted)
 
-    def ask(self, place: Place, since: Millis, told: Callable[[Permit, bool], None]) -> Permit:
-        """Request a permit. ``told`` is called in a later loop iteration, when it is granted or lost.
+    def ask(self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]) -> Permit:
+        """Request a permit. ``on_change`` is called in a later loop iteration, when it is granted or lost.
 
         ``since`` is the time at which the call was first requested. A request can also be lost before it is
         granted, and the caller should then repeat it. Raises `Unavailable` until this node has learned the
@@ -97,27 +97,29 @@ class Permits:
             self.declare(place.declared)
         if group not in self._sessions:
             self._sessions[group] = _Session(
-                group, self._routing, next(self._names), self._process, self._wall, self._over
+                group, self._routing, next(self._names), self._process, self._wall, self._on_end
             )
-        return self._sessions[group].ask(place, since, told)
+        return self._sessions[group].ask(place, since, on_change)
 
     def declare(self, queue: Queue) -> None:
         """Propose the limits that the code declares for a queue, retrying in the background until committed."""
         if queue not in self._declared:
             command = PutQueue(queue.name, *queue.limits, declared=True).encode()
-            said = _insist(self._routing, lambda: self._routing.group_of(queue.name), command)
-            self._declared[queue] = asyncio.get_running_loop().create_task(said)
+            proposal = _propose_until_committed(
+                self._routing, lambda: self._routing.group_of(queue.name), command
+            )
+            self._declared[queue] = asyncio.get_running_loop().create_task(proposal)
 
     def permitted(self, group: GroupId, session: str, number: int) -> None:
         """Handle the notification that a session's call was granted its permit."""
-        ours = self._sessions.get(group)
-        if ours is not None and ours.name == session:
-            ours.permitted(number)
+        current = self._sessions.get(group)
+        if current is not None and current.name == session:
+            current.permitted(number)
 
     async def _serve_permitted(self, group: int, session: str, number: int) -> None:
         self.permitted(GroupId(group), session, number)
 
-    def _over(self, session: _Session) -> None:
+    def _on_end(self, session: _Session) -> None:
         if self._sessions.get(session.group) is session:
             del self._sessions[session.group]
 
@@ -129,7 +131,7 @@ class Permits:
     async def rest(self) -> None:
         """Wait briefly for all permits to be released, so that other calls need not wait for a lease to expire."""
         if ending := [session.end() for session in self._sessions.values()]:
-            await asyncio.wait(ending, timeout=REST_S)
+            await asyncio.wait(ending, timeout=DRAIN_TIMEOUT_S)
 
     def close(self) -> None:
         """Cancel all sessions and pending declarations."""
@@ -150,140 +152,147 @@ class _Session:
         name: str,
         process: str,
         wall: Callable[[], Millis],
-        over: Callable[[_Session], None],
+        on_end: Callable[[_Session], None],
     ) -> None:
         self.group = group
         self.name = name
         self._routing = routing
         self._process = process
         self._wall = wall
-        self._over = over
+        self._on_end = on_end
         self._loop = asyncio.get_running_loop()
         self._numbers = count(1)
-        self._open: dict[int, Permit] = {}
-        self._asks: dict[int, tuple[str, str, int, Millis]] = {}
-        self._back: list[int] = []
-        self._ended: list[str] = []
+        self._permits: dict[int, Permit] = {}
+        self._requests: dict[int, tuple[str, str, int, Millis]] = {}
+        self._releases: list[int] = []
+        self._to_end: list[str] = []
         """Sessions to end with the next turn, such as those of this node's earlier processes."""
-        self._news = asyncio.Event()
-        self._pause_s = RENEW_S
-        self._sent = self._now()
+        self._has_work = asyncio.Event()
+        self._interval_s = RENEW_S
+        self._sent_at = self._now()
         """When the last turn was sent."""
-        self._since: tuple[float, float] | None = None
+        self._lease_start: tuple[float, float] | None = None
         """When the last committed turn was sent. The lease counts from this time."""
         self._task = self._loop.create_task(self._run())
 
     # -------------------------------------------------------------- calls
-    def ask(self, place: Place, since: Millis, told: Callable[[Permit, bool], None]) -> Permit:
+    def ask(self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]) -> Permit:
         """Add a request for a permit to the next turn."""
-        permit = Permit(self, next(self._numbers), told)
-        self._open[permit.number] = permit
-        self._asks[permit.number] = (place.queue, place.key, place.priority, since)
-        self._news.set()
+        permit = Permit(self, next(self._numbers), on_change)
+        self._permits[permit.number] = permit
+        self._requests[permit.number] = (place.queue, place.key, place.priority, since)
+        self._has_work.set()
         return permit
 
-    def give_back(self, number: int) -> None:
+    def release(self, number: int) -> None:
         """Release a permit with the next turn, or drop the request if it has not been sent."""
-        if self._open.pop(number, None) is not None and self._asks.pop(number, None) is None:
-            self._back.append(number)
-            self._news.set()
+        if self._permits.pop(number, None) is not None and self._requests.pop(number, None) is None:
+            self._releases.append(number)
+            self._has_work.set()
 
     def permitted(self, number: int) -> None:
         """Allow a call to start, unless the lease has expired."""
-        permit = self._open.get(number)
+        permit = self._permits.get(number)
         if permit is None or permit.held:
             return
-        if self._since is None:
-            self._since = self._sent  # The first turn was committed, and its response is in flight.
-        if self._holds():
+        if self._lease_start is None:
+            # The first turn was committed, and its response is in flight.
+            self._lease_start = self._sent_at
+        if self._lease_is_valid():
             permit.held = True
-            permit.told(permit, True)
+            permit.on_change(permit, True)
 
     def end(self) -> asyncio.Task[None]:
         """Return a task that finishes once all calls have ended and the group has committed that."""
-        self._pause_s = END_EVERY_S
-        self._news.set()
+        self._interval_s = DRAIN_POLL_S
+        self._has_work.set()
         return self._task
 
     # -------------------------------------------------------------- turns
     async def _run(self) -> None:
         """Propose one turn after another, until the session has no calls left or the group ends it."""
         for turn in count(1):
-            if turn > 1 and not await self._has_news():
-                self._over(self)
-                self._ended.append(self.name)
+            if turn > 1 and not await self._wait_for_work():
+                self._on_end(self)
+                self._to_end.append(self.name)
             # The response to a turn without requests lists all permits, even those whose notification was lost.
-            asks = dict(islice(self._asks.items(), ASKS_MAX if turn % LOOK_EVERY_TURNS else 0))
-            for number in asks:
-                del self._asks[number]
-            columns: Iterable[list[Any]] = map(list, zip(*asks.values(), strict=True))
-            back, self._back = self._back[:BACK_MAX], self._back[BACK_MAX:]
-            ended, self._ended = self._ended, []
-            queues, keys, priorities, since = columns if asks else ([], [], [], [])
+            requests = dict(
+                islice(self._requests.items(), REQUESTS_MAX if turn % FULL_SYNC_TURNS else 0)
+            )
+            for number in requests:
+                del self._requests[number]
+            columns: Iterable[list[Any]] = map(list, zip(*requests.values(), strict=True))
+            releases, self._releases = self._releases[:RELEASES_MAX], self._releases[RELEASES_MAX:]
+            ended, self._to_end = self._to_end, []
+            queues, keys, priorities, since = columns if requests else ([], [], [], [])
             command = AskPermits(
-                self._routing.node, self.name, turn, back, [*asks], queues, keys, priorities, since, ended
+                self._routing.node, self.name, turn, releases, [*requests], queues, keys, priorities, since, ended
             )  # fmt: skip
-            self._sent = self._now()
-            _, held, *others = await _insist(self._routing, lambda: self.group, command.encode())
+            self._sent_at = self._now()
+            _, held, *others = await _propose_until_committed(
+                self._routing, lambda: self.group, command.encode()
+            )
             if held == "ended":
-                self._lapse()
+                self._expire()
                 return
             if self.name in ended:
                 self.close()
                 return
-            self._since = self._sent
+            self._lease_start = self._sent_at
             if turn == 1:
-                self._ended = [each for each in others[0] if not each.startswith(self._process)]
+                self._to_end = [each for each in others[0] if not each.startswith(self._process)]
             for number in held:
                 self.permitted(number)
 
-    async def _has_news(self) -> bool:
+    async def _wait_for_work(self) -> bool:
         """Wait for new work or for the next renewal. Return False if the session is no longer needed."""
-        if not (self._asks or self._back or self._ended):
+        if not (self._requests or self._releases or self._to_end):
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._sent[0] + self._pause_s):
-                    await self._news.wait()
-        self._news.clear()
-        return bool(self._open or self._back or self._ended)
+                async with asyncio.timeout_at(self._sent_at[0] + self._interval_s):
+                    await self._has_work.wait()
+        self._has_work.clear()
+        return bool(self._permits or self._releases or self._to_end)
 
     # -------------------------------------------------------------- the lease
     def _now(self) -> tuple[float, float]:
         """Return the monotonic and wall-clock times. The first stops during suspend, and the second can be set."""
         return self._loop.time(), self._wall() / 1_000
 
-    def _holds(self) -> bool:
+    def _lease_is_valid(self) -> bool:
         """Return whether the lease is valid according to both clocks."""
-        assert self._since is not None, "there is a lease once the group has taken a turn"
+        assert self._lease_start is not None, "there is a lease once the group has taken a turn"
         return all(
-            now < since + LEASE_S for now, since in zip(self._now(), self._since, strict=True)
+            now < since + LEASE_S for now, since in zip(self._now(), self._lease_start, strict=True)
         )
 
     def tick(self) -> None:
         """Stop all calls if the lease has expired."""
-        if self._since is not None and not self._holds():
-            self._lapse()
+        if self._lease_start is not None and not self._lease_is_valid():
+            self._expire()
 
-    def _lapse(self) -> None:
+    def _expire(self) -> None:
         """Stop all calls, because the group may soon grant their permits to others."""
-        self._over(self)
+        self._on_end(self)
         self.close()
-        permits, self._open = self._open, {}
+        permits, self._permits = self._permits, {}
         for permit in permits.values():
-            permit.told(permit, False)
+            permit.on_change(permit, False)
 
     def close(self) -> None:
         """Stop proposing turns."""
         self._task.cancel()
 
 
-async def _insist(routing: Routing, group: Callable[[], GroupId], command: bytes) -> Result:
+async def _propose_until_committed(
+    routing: Routing, group: Callable[[], GroupId], command: bytes
+) -> Result:
     """Propose an idempotent command, retrying with backoff until it is committed."""
-    pause_s = PAUSE_FIRST_S
+    delay_s = RETRY_FIRST_S
     while True:
         try:
             return await routing.propose(group(), command)
         except RaftoralError as error:
-            level = logging.WARNING if pause_s < PAUSE_MAX_S <= 2 * pause_s else logging.DEBUG
+            level = logging.WARNING if delay_s < RETRY_MAX_S <= 2 * delay_s else logging.DEBUG
             log.log(level, "calls wait, since their queue cannot be asked: %s", error)
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, PAUSE_MAX_S)
+        await asyncio.sleep(delay_s)
+        delay_s = min(2 * delay_s, RETRY_MAX_S)

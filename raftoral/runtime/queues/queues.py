@@ -34,21 +34,21 @@ class Queues:
 
     async def all(self) -> list[QueueView]:
         """Return the queues of all groups, sorted by name."""
-        found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
+        found = await self._routing.ask_nodes(self._list_on_node, self._routing.groups())
         return sorted(chain.from_iterable(found), key=lambda view: view.name)
 
-    async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[QueueView]:
+    async def _list_on_node(self, node: NodeId, groups: list[GroupId]) -> list[QueueView]:
         if node == self._routing.node:
             self._routing.check_here(groups)
-            return [_view(each) for group in groups for each in self._in(group)]
-        told = await self._routing.call(node, "queue.list", [to_wire(groups)])
-        return [QueueView(*each) for each in cast("list[Any]", told)]
+            return [_view(each) for group in groups for each in self._local_queues(group)]
+        response = await self._routing.call(node, "queue.list", [to_wire(groups)])
+        return [QueueView(*each) for each in cast("list[Any]", response)]
 
-    def _in(self, group: GroupId) -> list[queues.Queue]:
+    def _local_queues(self, group: GroupId) -> list[queues.Queue]:
         return [*queues.queues(self._routing.state(group))]
 
     async def _serve_list(self, groups: int | list[int]) -> Value:
-        views = await self._of_node(self._routing.node, from_wire(groups))
+        views = await self._list_on_node(self._routing.node, from_wire(groups))
         return [[*astuple(view)] for view in views]
 
     async def declare(self, name: str, limits: Limits) -> None:

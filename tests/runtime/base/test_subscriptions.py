@@ -177,8 +177,8 @@ def test_many_changes_are_one_notice_and_nothing_is_left_behind() -> None:
                 net.apply(member)
         assert await waiting
         assert looks == 3
-        assert [each._wanted for each in net.subscriptions.values()] == [{}, {}, {}]
-        assert net.subscriptions[1]._told_by == {}
+        assert [each._subscribers for each in net.subscriptions.values()] == [{}, {}, {}]
+        assert net.subscriptions[1]._subscribed_at == {}
         net.close()
 
     run(main())
@@ -192,11 +192,11 @@ def test_a_member_that_is_cut_off_sends_its_subscribers_elsewhere() -> None:
         net.cut = {2}
         waiting = asyncio.create_task(net.subscriptions[1].until(TOPIC, lambda: net.reached(1)))
         await settle()
-        assert net.subscriptions[1]._told_by == {TOPIC: 3}
+        assert net.subscriptions[1]._subscribed_at == {TOPIC: 3}
         net.cut = {3}
         net.subscriptions[3].tick()
         await settle()
-        assert net.subscriptions[1]._told_by == {TOPIC: 2}
+        assert net.subscriptions[1]._subscribed_at == {TOPIC: 2}
         net.log = 1
         net.apply(2)
         assert await waiting == 1

@@ -328,7 +328,7 @@ def check_parents(world: World, parents: int, *, leave_early: bool) -> None:
 
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("PAUSE_FIRST_S", "PAUSE_MAX_S", "SETTLED_S"):
+    for name in ("RETRY_FIRST_S", "RETRY_MAX_S", "LOW_MARK_INTERVAL_S"):
         monkeypatch.setattr(f"raftoral.runtime.control.outbox.{name}", 0.001)
 
 

@@ -197,7 +197,7 @@ def test_a_permit_goes_back_once_the_code_of_its_attempt_runs_no_more() -> None:
                 context(0),
                 Ended().told,
                 name,
-                gone=partial(gone.put_nowait, name),
+                on_exit=partial(gone.put_nowait, name),
             )
             for name, each in {"runs": hold, "waits": hold, "async": wait, "early": wait}.items()
         ]

@@ -287,7 +287,7 @@ async def test_timers_of_ended_runs_are_dropped() -> None:
         await made.ended(*(f"r{number}" for number in range(300)))
         await made.until(lambda: made.find("last").length == 2)
         for number in range(500):
-            executor._alarms.later(RunId("last"), "", Millis(made.clock() + 3_600_000 - number))
+            executor._alarms.add(RunId("last"), "", Millis(made.clock() + 3_600_000 - number))
         assert len(executor._alarms) <= 103
         made._began -= 3601
         executor.tick()
@@ -834,7 +834,7 @@ async def test_an_endless_finally_block_does_not_stop_the_node() -> None:
 async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
     """A long history is replayed at leisure: the limit is for the code between two events."""
     watchdog = ByHand()
-    look = watchdog.look
+    look = watchdog.check
 
     @workflow("w", version=1)
     def w() -> Flow[int]:
@@ -1014,7 +1014,7 @@ async def test_runs_that_wait_need_no_generator() -> None:
             await made.until(lambda each=member: len(each.executor.live) <= 5)  # type: ignore[misc]
             assert member.executor.owners() == Counter(made.find(each).owner for each in ids)
         owner = made.owner("r0").executor
-        asleep = next(each for each in owner.asleep if made.find(each).owner == owner._node)
+        asleep = next(each for each in owner.evicted if made.find(each).owner == owner._node)
         assert owner.waiting_for(asleep) == "signal say (say#0)"
         for run_id in ids:  # As a list by step does.
             await owner.decrypted(run_id)
@@ -1099,7 +1099,7 @@ async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> No
         with patch("raftoral.runtime.execution.executor.SLICE_S", -1), replays() as replayed:
             mine.load()
             mine.applied([Signalled(RunId("r59"), "say"), Signalled(RunId("r58"), "say")])
-            await made.until(lambda: not mine.asleep)
+            await made.until(lambda: not mine.evicted)
         assert {"r58", "r59"} <= set(replayed[:6])
         for run_id in ids:
             made.signal(run_id, "say", "1", "hello")

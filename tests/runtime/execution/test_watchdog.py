@@ -45,7 +45,7 @@ def spin(seconds: float) -> None:
 def seen(watchdog: Watchdog, looks: int) -> None:
     """Compute until it was seen so often."""
     for _ in range(looks):
-        watchdog.look()
+        watchdog.check()
 
 
 # ------------------------------------------------------------------ by looks
@@ -76,11 +76,11 @@ def test_handlers_of_a_stopped_step_are_seen_anew(by_hand: ByHand) -> None:
         nonlocal stopped
         try:
             while True:
-                by_hand.look()
+                by_hand.check()
         finally:
             stopped += 1
             while True:
-                by_hand.look()
+                by_hand.check()
 
     with pytest.raises(StepTooLong), by_hand:
         step()
@@ -99,7 +99,7 @@ watchdog.start()
 try:
     with watchdog:
         for _ in range(CHECKS_PER_LIMIT + 1):
-            watchdog.look()
+            watchdog.check()
 except StepTooLong:
     pass
 sys.settrace(lambda *_: None)
@@ -163,14 +163,14 @@ def test_a_step_that_ends_as_it_is_stopped_leaves_nothing_behind(watchdog: Watch
 def test_a_stop_just_before_it_sleeps_ends_it() -> None:
     """It would wait for a step that never begins, and with it everybody who stops the node."""
     watchdog = Watchdog(0.01)
-    clear = watchdog._begun.clear
+    clear = watchdog._step_started.clear
 
     def too_late() -> None:
         watchdog._stop.set()
-        watchdog._begun.set()
+        watchdog._step_started.set()
         clear()
 
-    watchdog._begun.clear = too_late  # type: ignore[method-assign]
+    watchdog._step_started.clear = too_late  # type: ignore[method-assign]
     watchdog.start()
     watchdog._thread.join(5)
     assert not watchdog._thread.is_alive()
