@@ -214,8 +214,8 @@ def _named(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[No
     memory, full = outer.memory, outer.inside(f"{agent}-{input_digest}").part
     if full in memory.under_way:
         raise UsageError(
-            f"two runs of agent {agent!r} with the same prompt and deps go on at once, and the next "
-            "attempt could not tell them apart: put each into a part, `remember(f'city-{city}', ask, city)`"
+            f"two runs of agent {agent!r} with the same prompt and deps are running concurrently, and a retry "
+            "could not tell them apart; put each into a part: `remember(f'city-{city}', ask, city)`"
         )
     memory.under_way.add(full)
     token = attempt_context.set(replace(outer, part=memory.claim_next(full)))

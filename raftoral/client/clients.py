@@ -69,7 +69,7 @@ class _Remote(Calls):
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         raise UsageError(
-            f"a client cannot bring the code of {workflow.name} to the nodes; register it in their application"
+            f"a client cannot deploy the Python workflow {workflow.name} to the nodes; register it in their application"
         )
 
 
@@ -211,7 +211,7 @@ def follow_json(client: Client, run_id: str) -> Iterator[dict[str, Any]]:
 def _token(explicit: str | None) -> str:
     token = (os.environ.get("RAFTORAL_TOKEN", "") if explicit is None else explicit).strip()
     if not (token.isascii() and token.isprintable()):
-        raise UsageError("the token has characters that no token has; copy it again")
+        raise UsageError("the token contains invalid characters; copy it again")
     return token
 
 

@@ -207,7 +207,7 @@ class Connection:
         while True:
             node, started_at, response = self._nodes[self._current], time.monotonic(), None
             failure = Unavailable(
-                f"the node at {node.url} closed the connection in the middle of its answer"
+                f"the node at {node.url} closed the connection in the middle of its response"
             )
             try:
                 response = await self._exchange(
@@ -247,7 +247,9 @@ class Connection:
                 tail = (tail + chunk[-END_BYTES:])[-END_BYTES:]
                 yield chunk
             if not is_end(tail):  # A proxy that uses HTTP/1.0 upstream cannot detect truncation.
-                raise Unavailable(f"the node at {node.url} broke off before the end of the backup")
+                raise Unavailable(
+                    f"the node at {node.url} closed the connection before the end of the backup"
+                )
         except WireError as error:
             raise _unavailable(node, error) from None
         finally:
@@ -294,7 +296,7 @@ def _unavailable(node: Address, error: WireError) -> Unavailable:
     match error.kind:
         case "connect" if _is_tls(error):
             return NotThere(
-                f"TLS to {node.url} fails: {error}. RAFTORAL_CLIENT_TLS names the folder with ca.crt"
+                f"TLS to {node.url} failed: {error}. Set RAFTORAL_CLIENT_TLS to the folder with ca.crt"
             )
         case "connect":
             return NotThere(
@@ -303,11 +305,11 @@ def _unavailable(node: Address, error: WireError) -> Unavailable:
             )
         case "timeout":
             return NotThere(
-                f"the node at {node.url} did not answer in time; `raftoral status` shows "
-                "whether a majority of the cluster is there"
+                f"the node at {node.url} did not respond in time; `raftoral status` shows "
+                "whether a majority of the cluster is up"
             )
         case _:
-            return Unavailable(f"the node at {node.url} broke off: {error}")
+            return Unavailable(f"the connection to the node at {node.url} failed: {error}")
 
 
 def _non_node_error(node: Address, status: int) -> RaftoralError:

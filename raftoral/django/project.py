@@ -27,7 +27,7 @@ def configured() -> dict[str, Any]:
     setting = getattr(settings, "RAFTORAL", {})
     if not isinstance(setting, Mapping):
         raise ImproperlyConfigured(
-            f'RAFTORAL is a dict such as {{"data": BASE_DIR / "data"}}, not {type(setting).__name__}'
+            f'RAFTORAL must be a dict such as {{"data": BASE_DIR / "data"}}, not {type(setting).__name__}'
         )
     known = [name for name in inspect.signature(Node).parameters if name != "registry"]
     options = {str(key).lower(): value for key, value in setting.items()}

@@ -57,7 +57,9 @@ def checked(workflow: Any, input: Any, id: str | None, version: int | None = Non
 
 def _run_id(given: object) -> str:
     if not isinstance(given, str):
-        raise UsageError(f'a run id is a string such as f"order-{{order.pk}}", not {given!r:.60}')
+        raise UsageError(
+            f'a run id must be a string such as f"order-{{order.pk}}", not {given!r:.60}'
+        )
     return check_run_id(given)
 
 

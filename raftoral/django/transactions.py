@@ -108,9 +108,7 @@ class _Database:
         default = 1 if connection.vendor == "sqlite" else TRANSACTIONS_MAX
         limit = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
         if not isinstance(limit, int) or limit < 1:
-            raise UsageError(
-                f"RAFTORAL_TRANSACTIONS is a whole number from 1 on, not {limit!r:.40}"
-            )
+            raise UsageError(f"RAFTORAL_TRANSACTIONS must be a positive integer, not {limit!r:.40}")
         return _slots.setdefault(self._alias, threading.Semaphore(limit))
 
     def insert(self, row: Row) -> None:

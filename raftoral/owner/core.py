@@ -624,7 +624,7 @@ class RunOwner:
             if not isinstance(decode(self._answers[path]), ATTEMPT_EVENTS):
                 self._discard_answer(path)
         if refusal.code not in RETRYABLE_CODES:
-            self.stuck = f"the group refuses to settle it: {refusal.why}"
+            self.stuck = f"the group rejected its events: {refusal.why}"
 
     def _discard_answer(self, path: str) -> None:
         """Discard an answer that is not in flight, and mark its wait for processing."""
@@ -714,7 +714,7 @@ class RunOwner:
             if self._takers and not self._taking and not self._in_flight.has_answer:
                 self._take(replay, actions)
         except RaftoralError as error:
-            return self._hand_over(f"no event can hold what the run waits for: {error}")
+            return self._hand_over(f"the next event of the run cannot be stored: {error}")
         settle = self._settlement(replay)
         parts = self._release_parts() if self._parts else ()
         if settle is None and not parts and not any(actions):

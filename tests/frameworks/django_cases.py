@@ -215,7 +215,7 @@ def test_a_run_starts_when_the_transaction_commits(project_node):
         given[0] = "changed"
         with pytest.raises(InvalidInput):
             app.start_on_commit("order", [1, 2, 3, 4])
-        with pytest.raises(UsageError, match="a run id is a string"):
+        with pytest.raises(UsageError, match="a run id must be a string"):
             app.start_on_commit("order", ["a"], id=7)
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             app.start_on_commit(contract.order, ["dropped"], id="dropped") and 1 / 0

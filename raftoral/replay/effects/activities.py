@@ -234,14 +234,14 @@ def _check_importable(name: str, function: Callable[..., Any]) -> None:
     """Reject a function that is async, or that another process could not import by name."""
     if inspect.iscoroutinefunction(function):
         raise UsageError(
-            f"activity {name}: a coroutine function waits more than it computes; leave process=True "
-            "out, or make it a plain function"
+            f"activity {name}: an async function cannot run in a worker process; remove "
+            "process=True, or make it a synchronous function"
         )
     qualname = getattr(function, "__qualname__", "<unnamed>")
     if "<" in qualname or getattr(function, "__module__", None) is None:
         raise UsageError(
             f"activity {name}: another process cannot import {qualname}; with process=True the "
-            "function has to stand at the top level of a module"
+            "function must be defined at the top level of a module"
         )
 
 

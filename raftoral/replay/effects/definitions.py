@@ -45,7 +45,7 @@ class Workflow(Generic[P, R]):
         if not inspect.isgeneratorfunction(function):
             raise UsageError(
                 f"workflow {name}: {function.__name__} yields nothing. A workflow is a generator: its steps "
-                "are `yield from Compute(...)` and the like. If it has none, begin it with `yield from ()`"
+                "are `yield from Compute(...)` and other effects. If it has none, start it with `yield from ()`"
             )
         if version < 1:
             raise UsageError(f"workflow {name}: versions are counted from 1, not {version}")

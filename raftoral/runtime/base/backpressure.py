@@ -70,7 +70,7 @@ class Lane:
             if may_refuse and self.waiting >= WAITING_MAX:
                 raise Unavailable(
                     f"this node is overloaded: {self.waiting:,} requests are waiting. This one had no "
-                    "effect; try again later, or at another node"
+                    "effect; try again later, or on another node"
                 )
             ticket.admitted = asyncio.get_running_loop().create_future()
             self._waiting[ticket] = None

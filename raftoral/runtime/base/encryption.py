@@ -140,7 +140,9 @@ class Encryption:
         """Handle one of `PRIVATE_CALLS`: decrypt its arguments, and return its outcome encrypted."""
         sealer = self.sealer()
         if sealed_in(body) is None:
-            raise CodecFailed("the values of this cluster are encrypted; ask a node with its keys")
+            raise CodecFailed(
+                "the values of this cluster are encrypted; use a node that has the cluster's keys"
+            )
         try:
             outcome = ["ok", await handler(*await sealer.open(body))]
         except RaftoralError as error:

@@ -84,7 +84,7 @@ class Routing:
     def group_of(self, name: RunId | str) -> GroupId:
         """Return the execution group for a run id, or for another name that maps to a slot."""
         if management.cluster(self.topology) is None:
-            raise Unavailable("this node has not heard from its cluster yet; try again")
+            raise Unavailable("this node has not received the state of its cluster yet; try again")
         return management.group_of_slot(self.topology, slot_of(RunId(name)))
 
     def groups(self) -> list[GroupId]:
@@ -315,7 +315,7 @@ class Routing:
             if method in PRIVATE_CALLS and (self.encryption.is_on or sealed_in(body)):
                 return cast("Value", await self.encryption.serve_private(handler, body))
             if not isinstance(body, list):
-                raise UsageError("a request is a list of arguments")
+                raise UsageError("a request must be a list of arguments")
             return await handler(*body)
 
         self._transport.serve(method, handle)
@@ -325,7 +325,7 @@ class Routing:
 
         async def handle(sender: NodeId, body: Value) -> Value:
             if not isinstance(body, list):
-                raise UsageError("a request is a list of arguments")
+                raise UsageError("a request must be a list of arguments")
             return await handler(sender, *body)
 
         self._transport.serve(method, handle)

@@ -70,7 +70,7 @@ class Sealer:
     def _digest(self, data: bytes) -> bytes:
         digest = self._codec.digest(bare(data) if is_tagged(data) else data)[:DIGEST_BYTES]
         if len(digest) < DIGEST_BYTES:
-            raise CodecFailed(f"the digest of a codec needs {DIGEST_BYTES} bytes or more")
+            raise CodecFailed(f"a codec's digest must have at least {DIGEST_BYTES} bytes")
         return digest
 
     def bare(self, data: bytes) -> bytes:
@@ -102,7 +102,7 @@ class Sealer:
             return value
         data = await self._call_codec(self._codec.decode, sealed.data)
         if not compare_digest(self._digest(data), sealed.digest):
-            raise CodecFailed("the codec has decoded another value than was stored")
+            raise CodecFailed("the codec decoded a value that differs from the one that was stored")
         return unpack_trusted(data)
 
     async def seal_event(self, data: bytes, searched: Collection[str]) -> bytes:

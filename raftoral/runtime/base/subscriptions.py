@@ -205,7 +205,7 @@ class Subscriptions:
     async def _serve_open(self, sender: NodeId, group: int, run_id: str, aspect: str) -> Value:
         topic = Topic(GroupId(group), RunId(run_id), aspect)
         if not self._routing.is_current(topic.group):
-            raise Unavailable(f"this node cannot tell what happens in group {group}; ask another")
+            raise Unavailable(f"this node is not up to date with group {group}; try another")
         self._subscribers.setdefault(topic, set()).add(sender)
         return None
 

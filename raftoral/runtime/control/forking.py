@@ -120,11 +120,11 @@ class ForkService:
 def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
     """Return advice for a run that was failed by its own code instead of by a step."""
     failures = [(at, each) for at, each in enumerate(events) if causes.is_failure(each)]
-    restart_hint = "the policy `retry_failed` starts it anew"
+    restart_hint = "the policy `retry_failed` starts it from the beginning"
     if not failures:
         return (
-            "the workflow itself failed it, and no step did. `raftoral fork` continues from an earlier "
-            f"event, also with another version; {restart_hint}"
+            "the workflow itself failed it, not a step. `raftoral fork` continues from an earlier "
+            f"event, optionally on another version; {restart_hint}"
         )
     path = failures[-1][1].path
     first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
@@ -132,6 +132,6 @@ def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
         "" if is_upgraded else " After `raftoral upgrade --finish`, `retry` may attempt it too."
     )
     return (
-        f"the workflow caught the failure of `{path}` and went on. `raftoral fork {quote(run_id)} --at "
+        f"the workflow caught the failure of `{path}` and continued. `raftoral fork {quote(run_id)} --at "
         f"{first}` starts another run that attempts this step again; {restart_hint}.{upgrade}"
     )

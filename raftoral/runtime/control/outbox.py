@@ -167,7 +167,7 @@ class _Outbox:
                 try:
                     await self.routing.propose(to, Passed(self.group, low).encode())
                 except RaftoralError as error:
-                    log.debug("group %d is not told that all is done: %s", to, error)
+                    log.debug("cannot send the low-water mark to group %d: %s", to, error)
                     continue
                 if self._unreported.get(to) == last:
                     del self._unreported[to]
@@ -200,11 +200,11 @@ class _Lane:
             except Exception as error:
                 args = (len(self._waiting), self._source.group, self._to, error)
                 if isinstance(error, CodecFailed) and delay_s == RETRY_FIRST_S:
-                    log.warning("%d messages of group %d to group %d wait: %s", *args)
+                    log.warning("%d messages from group %d to group %d are delayed: %s", *args)
                 elif isinstance(error, Unavailable):
-                    log.debug("%d messages of group %d to group %d wait: %s", *args)
+                    log.debug("%d messages from group %d to group %d are delayed: %s", *args)
                 else:
-                    log.exception("%d messages of group %d to group %d wait: %s", *args)
+                    log.exception("%d messages from group %d to group %d are delayed: %s", *args)
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_MAX_S)
         self._source.remove_lane(self._to)
@@ -234,7 +234,7 @@ class _Lane:
             del self._waiting[number]
             self._source.put(number, message)
         if not finished and batch:
-            raise Unavailable("it takes none of them just now")
+            raise Unavailable("the receiver accepted none of them")
 
     def _batch(self) -> list[tuple[int, Message]]:
         """Read the next batch of pending messages from the group's current state."""
@@ -328,7 +328,7 @@ class _Finished(NamedTuple):
 def _refused(number: int, message: Message, error: RaftoralError) -> _Finished:
     """Return the outcome of a message that its receiver has rejected permanently."""
     if isinstance(message, Say):
-        log.debug("message %d is of no use to %s: %s", number, message.to, error)
+        log.debug("message %d was rejected by %s: %s", number, message.to, error)
         return _Finished(number)
     log.warning("run %s cannot start: %s", message.run_id, error)
     follow_ups = children.refusal(message, failure_of(error))

@@ -93,12 +93,12 @@ class Queries:
         except StepTooLong:
             raise QueryFailed(
                 f"query {name} of {definition} computes for more than {self._watchdog.limit_s:g} s; "
-                "keep what it shows in a cell"
+                "store its result in a checkpoint instead"
             ) from None
         try:
             pack(result, floats=True)
         except (InvalidInput, LimitExceeded) as error:
-            raise QueryFailed(f"the answer of query {name} of {definition}").quoting(
+            raise QueryFailed(f"the result of query {name} of {definition} is invalid").quoting(
                 str(error)
             ) from None
         return result

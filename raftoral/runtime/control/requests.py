@@ -293,8 +293,8 @@ class Requests:
         )
         if outcome is None:
             raise TimeoutError(
-                f"run {run_id} has not answered update {message_id} within {timeout} s; "
-                "ask again with the same id"
+                f"run {run_id} has not responded to update {message_id} within {timeout} s; "
+                "send it again with the same id"
             )
         return _result_of(
             UpdateOutcome(outcome.ok, await self._routing.encryption.open(outcome.value))

@@ -145,7 +145,7 @@ class Starts:
         if isinstance(code, str):
             version, _, meaning = code.partition(":")
             if version == str(start.version) and meaning != start.meaning_hash:
-                return f"{start.name} version {start.version} is deployed with other code than the caller has"
+                return f"{start.name} version {start.version} is deployed with code that differs from the caller's"
             code = None
         own = code or self.loader.own(start.name, start.version)
         if own is None or python_definition(own).meaning_hash == start.meaning_hash:

@@ -595,7 +595,7 @@ def _log_failure(attempt: Attempt, outcome: Outcome) -> None:
         context.path,
         context.attempt,
         effect.call.activity,
-        " and will be repeated" if will_retry else "",
+        " and will be retried" if will_retry else "",
         visible(str(failure)),
         exc_info=outcome.error,
         extra=attempt.variables[attempting]._asdict(),

@@ -243,7 +243,7 @@ class Driver:
         if not held:
             if path in cached.attempts:
                 log.warning(
-                    "run %s, step %s is stopped and will be repeated: this node could not renew its permit",
+                    "run %s, step %s was stopped and will be retried: this node could not renew its permit",
                     cached.id,
                     path,
                 )
@@ -376,7 +376,7 @@ class Driver:
         log.error("run %s stops on this node", cached.id, exc_info=error, extra={"run": cached.id})
         if not cached.core.stuck:
             name, message, *_ = failure_of(error)
-            cached.core.stuck = f"its owner met an unexpected {name!s}: {message!s}"
+            cached.core.stuck = f"its owner hit an unexpected {name!s}: {message!s}"
             cached.core.leaving = False
             self._retry_soon(cached, "")
 
@@ -442,7 +442,7 @@ class Driver:
     ) -> None:
         """Notify the runs whose settlements were rejected. The others will see their events committed."""
         if isinstance(response, RaftoralError):
-            log.debug("settlements not taken: %s", response)
+            log.debug("settlements not committed: %s", response)
             results = [["refused", response.code, str(response)]] * len(batch)
         elif response[0] == "refused":
             results = [response] * len(batch)

@@ -509,7 +509,7 @@ class Executor:
                 cached.close()
         except StepTooLong:
             limit = self._watchdog.limit_s
-            log.exception("run %s: a `finally` block takes over %g s", cached.id, limit)
+            log.exception("run %s: a `finally` block ran for more than %g s", cached.id, limit)
         except BaseException:
             log.exception("run %s: a `finally` block failed", cached.id)
 
@@ -821,7 +821,7 @@ class Executor:
             cached, new, other_undo=True
         ):
             log.warning(
-                "run %s stays on the code that %s had before: %s",
+                "run %s stays on the previous code of %s: %s",
                 run.id,
                 new,
                 reason,
@@ -907,7 +907,9 @@ class Executor:
         `Unavailable` while the run has work in flight.
         """
         if not self.is_live(run_id):
-            raise Unavailable(f"run {run_id} has just ended, or has not begun here; try again")
+            raise Unavailable(
+                f"run {run_id} has just ended, or has not started on this node; try again"
+            )
         cached = self.live.get(run_id) or self._load_run(run_id)
         run = cached.core.run
         if missing := self._loader.missing(definition):
@@ -918,11 +920,11 @@ class Executor:
         is_free = not run.owner or (run.owner == self._node and cached.core.idle())
         if lags or not self._published or not is_free:
             raise Unavailable(
-                f"run {run_id} stays on version {run.version}: a step of it is under way; try again"
+                f"run {run_id} stays on version {run.version}: it has a step in flight; try again"
             )
         reason = self._incompatibility(cached, definition, other_undo=other_undo)
         if reason:
-            raise RunConflict(f"run {run_id} does not fit {definition}").quoting(reason)
+            raise RunConflict(f"run {run_id} is not compatible with {definition}").quoting(reason)
         return self._driver.migrate(cached, definition, index)
 
     def _incompatibility(

@@ -37,7 +37,7 @@ def describe_divergence(
     if found := _explain(error, begin, history, watchdog):
         lines += [found.words, *(f"  {each}" for each in found.differences)]
     lines.append(
-        f"look at it: `raftoral history {run_id} --export run.rhx`, then `raftoral replay run.rhx`"
+        f"to investigate: `raftoral history {run_id} --export run.rhx`, then `raftoral replay run.rhx`"
     )
     return "\n".join(lines)
 
@@ -61,7 +61,7 @@ def _explain(
     except (
         BaseException
     ) as failure:  # Even a KeyboardInterrupt comes from the workflow's code here.
-        log.debug("run %s: no words for its divergence", error.run_id, exc_info=failure)
+        log.debug("run %s: cannot explain its divergence", error.run_id, exc_info=failure)
         return None
 
 

@@ -132,7 +132,7 @@ class Vault:
     async def _back_off(self, error: RaftoralError) -> None:
         if self.problem != str(error):
             self.problem = str(error)
-            log.warning("run %s waits on this node: %s", self._run.id, error)
+            log.warning("run %s is blocked on this node: %s", self._run.id, error)
         await asyncio.sleep(RETRY_DELAY_S)
 
     def event(self, stored: bytes) -> bytes:

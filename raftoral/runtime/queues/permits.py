@@ -293,6 +293,6 @@ async def _propose_until_committed(
             return await routing.propose(group(), command)
         except RaftoralError as error:
             level = logging.WARNING if delay_s < RETRY_MAX_S <= 2 * delay_s else logging.DEBUG
-            log.log(level, "calls wait, since their queue cannot be asked: %s", error)
+            log.log(level, "calls are waiting because their queue is unavailable: %s", error)
         await asyncio.sleep(delay_s)
         delay_s = min(2 * delay_s, RETRY_MAX_S)

@@ -195,7 +195,7 @@ def test_what_no_other_process_can_import_is_refused_at_once() -> None:
         def local() -> None:
             """Stand where nobody can import it."""
 
-    with pytest.raises(UsageError, match="leave process=True out"):
+    with pytest.raises(UsageError, match="remove process=True"):
 
         @activity("async", process=True)
         async def waits() -> None:

@@ -21,7 +21,9 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the options for the age and the database."""
-        parser.add_argument("--older-than", default="7d", help="Such as 12h or 30d (default: 7d).")
+        parser.add_argument(
+            "--older-than", default="7d", help="The minimum age, such as 12h or 30d (default: 7d)."
+        )
         parser.add_argument("--database", default=DEFAULT_DB_ALIAS, choices=tuple(connections))
 
     def handle(self, *args: str, **options: Any) -> None:
