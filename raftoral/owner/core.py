@@ -71,6 +71,9 @@ if TYPE_CHECKING:
 SETTLE_BYTES_MAX: Final = 384 * 1024
 """The maximum size of the events in one log entry. The rest of the entry's 512 KiB is left for framing."""
 
+EVENTS_MAX: Final = 1_000_000
+"""The default limit on the number of events in one settlement. The size limit is reached first."""
+
 EVENT_FRAME_BYTES: Final = 5
 """The framing overhead of each event."""
 
@@ -373,7 +376,7 @@ class RunOwner:
         run: Run,
         env: OwnerEnvironment,
         *,
-        events_max: int = 1_000_000,
+        events_max: int = EVENTS_MAX,
         refusal: Callable[[ComputeWait], str] = lambda _wait: "",
     ) -> None:
         """``events_max`` limits the size of one settlement. Tests use it to settle one event at a time.

@@ -12,7 +12,7 @@ import logging
 from asyncio import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unavailable
@@ -46,7 +46,7 @@ from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from raftoral.machines.base import Result
     from raftoral.machines.runs import Run
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.execution.alarms import Alarms
     from raftoral.runtime.execution.attempts import Attempt, Attempts, Outcome
+    from raftoral.runtime.execution.evacuation import Evacuation
     from raftoral.runtime.execution.port import Port
     from raftoral.runtime.execution.vault import Vault
     from raftoral.runtime.queues.permits import Permit
@@ -112,6 +113,10 @@ class CachedRun:
             replay.close()
 
 
+PendingSettlement: TypeAlias = tuple[tuple[CachedRun, Settle, int], Settle]
+"""A run, its settlement and its round, followed by the form to propose, which differs if it is encrypted."""
+
+
 class Driver:
     """Performs the actions for the runs that this node owns in one group."""
 
@@ -123,27 +128,33 @@ class Driver:
         watchdog: Watchdog,
         alarms: Alarms,
         on_progress: Callable[[list[RunId]], None],
+        *,
+        evacuation: Evacuation,
+        settlements: list[PendingSettlement],
+        refused_elsewhere: Container[RunId],
     ) -> None:
-        """``on_progress`` is called with the ids of the runs whose attempts have just made progress or ended."""
+        """``on_progress`` is called with the ids of the runs whose attempts have just made progress or ended.
+
+        `act` adds to the batch ``settlements``, and the caller must call `flush` if it is not empty.
+        ``refused_elsewhere`` holds the runs that this node received because other nodes refused their current step.
+        """
         self._port = port
         self._loader = loader
         self._attempts = attempts
         self._watchdog = watchdog
         self._alarms = alarms
         self._on_progress = on_progress
-        self.settlements: list[tuple[tuple[CachedRun, Settle, int], Settle]] = []
-        """The settlements waiting for `flush`, each with its proposed form, which differs if it is encrypted."""
+        self._evacuation = evacuation
+        self._settlements = settlements
+        self._refused_elsewhere = refused_elsewhere
         self._awaiting_catch_up: dict[RunId, None] = {}
-        self.refused_elsewhere: set[RunId] = set()
-        """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
-        self.to_adopt: dict[RunId, Run] = {}
+        self._to_adopt: dict[RunId, Run] = {}
         """Ownerless runs that this node should try again to adopt."""
-        self.leaves = False
-        """Whether this node is leaving or stopping, and therefore starts no attempts."""
-        self.has_deadline = False
-        """Whether it is stopping or leaving the cluster. Rebalancing waits for attempts without a time limit."""
-        self.closed = False
-        """Whether this node has left the group. Responses that arrive afterwards are ignored."""
+        self._closed = False
+
+    def close(self) -> None:
+        """Ignore the responses that arrive from now on, because this node has left the group."""
+        self._closed = True
 
     def act(self, cached: CachedRun) -> None:
         """Perform the run's next actions, if this node is its owner."""
@@ -169,9 +180,9 @@ class Driver:
             settlement = (cached, settle, ready.round)
             if cached.vault is None:
                 assert not cached.core.run.encrypted, "without the codec a run has no replay"
-                self.settlements.append((settlement, settle))
+                self._settlements.append((settlement, settle))
             elif (sealed := cached.vault.seal_inline(settle)) is not None:
-                self.settlements.append((settlement, sealed))
+                self._settlements.append((settlement, sealed))
             else:
                 cached.vault.seal(settle, partial(self._on_sealed, settlement))
         for command in ready.aside:
@@ -191,7 +202,7 @@ class Driver:
         """
         core = cached.core
         is_step = not (core.stuck or core.missing)
-        outdated = core.run.refused and cached.id not in self.refused_elsewhere
+        outdated = core.run.refused and cached.id not in self._refused_elsewhere
         return core.run.owner if is_step and outdated else NOBODY
 
     def adopt(self, run: Run, me: NodeId) -> None:
@@ -199,13 +210,18 @@ class Driver:
 
         def on_result(response: Result | RaftoralError) -> None:
             if isinstance(response, RaftoralError):
-                self.to_adopt[run.id] = run
+                self._to_adopt[run.id] = run
 
         self._port.submit(HandOver(run.id, run.epoch, "", me).encode(), on_result)
 
+    def retry_adoptions(self, me: NodeId) -> None:
+        """Repeat the `adopt` proposals that failed."""
+        for run_id in [*self._to_adopt]:
+            self.adopt(self._to_adopt.pop(run_id), me)
+
     def _ready(self, cached: CachedRun) -> Ready:
-        cached.core.held = self.leaves
-        cached.core.ends_at_parts = self.leaves and self.has_deadline
+        cached.core.held = self._evacuation.leaves
+        cached.core.ends_at_parts = self._evacuation.leaves and self._evacuation.has_deadline
         try:
             return cached.core.ready()
         except StepTooLong:
@@ -219,7 +235,7 @@ class Driver:
         return cached.core.ready()
 
     def _retry_soon(self, cached: CachedRun, path: str) -> None:
-        if not self.closed:
+        if not self._closed:
             self._alarms.add(cached.id, path, Millis(self._port.now() + RETRY_MS))
 
     # -------------------------------------------------------------- activities
@@ -302,7 +318,7 @@ class Driver:
 
     def _on_caught_up(self, response: Result | RaftoralError) -> None:
         run_ids, self._awaiting_catch_up = self._awaiting_catch_up, {}
-        if not self.closed and not isinstance(response, RaftoralError):
+        if not self._closed and not isinstance(response, RaftoralError):
             for run_id in run_ids:
                 self._alarms.add(run_id, "", Millis(self._port.now() + 1))
 
@@ -356,7 +372,7 @@ class Driver:
         path = attempt.token[1]
         if outcome is not None:
             cached.core.step(self._checked_outcome(cached, attempt, outcome))
-        elif attempt.refusal is not None and not (self.leaves and attempt.refusal.ran):
+        elif attempt.refusal is not None and not (self._evacuation.leaves and attempt.refusal.ran):
             cached.lost_attempt |= attempt.refusal.ran
             cached.core.step(attempt.refusal)
         else:
@@ -404,15 +420,16 @@ class Driver:
         if isinstance(sealed, RaftoralError):
             self._on_settle_response([settlement], sealed)
             return
-        if not self.settlements:
-            asyncio.get_running_loop().call_soon(lambda: None if self.closed else self.flush())
-        self.settlements.append((settlement, sealed))
+        if not self._settlements:
+            asyncio.get_running_loop().call_soon(lambda: None if self._closed else self.flush())
+        self._settlements.append((settlement, sealed))
 
     def flush(self) -> None:
         """Propose all pending settlements, in as few log entries as possible."""
-        if not self.settlements:
+        if not self._settlements:
             return
-        settlements, self.settlements = self.settlements, []
+        settlements = self._settlements.copy()
+        self._settlements.clear()
         batch: list[tuple[CachedRun, Settle, int]] = []
         commands: list[bytes] = []
         size = 0

@@ -1,7 +1,13 @@
 """Runs all live runs of one execution group on one node.
 
 The executor keeps a cache of replays. It feeds them committed events, evicts waiting runs when the cache is full,
-and loads them again from their histories. `raftoral.runtime.execution.driver` performs the owner's actions.
+and loads them again from their histories. It delegates to other modules of this package:
+
+- `replayer` runs the workflow code.
+- `driver` performs the owner's actions.
+- `decryption` prepares encrypted runs.
+- `version_changes` moves runs to other code.
+- `evacuation` hands the runs over when this node leaves or stops.
 
 Invariants:
 
@@ -15,48 +21,43 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, OrderedDict
-from contextlib import suppress
 from functools import lru_cache, partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.errors import (
-    CodecFailed,
-    InvalidInput,
-    NonDeterminismError,
-    RaftoralError,
-    RunConflict,
     Unavailable,
 )
 from raftoral.ids import NOBODY, Millis, NodeId
 from raftoral.machines import execution, runs
-from raftoral.machines.commands import TakeOver
-from raftoral.machines.placement import home_of
-from raftoral.machines.retry import reuse
-from raftoral.owner.core import Committed, MailArrived, OwnerChanged, Parked, RunOwner, TimeReached
+from raftoral.owner.core import (
+    EVENTS_MAX,
+    Committed,
+    MailArrived,
+    OwnerChanged,
+    Parked,
+    RunOwner,
+    TimeReached,
+)
 from raftoral.replay.history import (
     ActivityEnded,
     CancelRequested,
-    Logged,
-    RunStarted,
     StepSkipped,
     chained,
-    decode,
     is_kind,
     is_log,
-    sealed_in,
 )
-from raftoral.replay.interpreter import Replay, undone_otherwise
-from raftoral.replay.text import visible
-from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral.runtime.base.logs import escape_record
-from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
-from raftoral.runtime.execution.driver import CachedRun, Driver
+from raftoral.runtime.execution.decryption import Decryptor, wait_until_replayed
+from raftoral.runtime.execution.driver import CachedRun, Driver, PendingSettlement
+from raftoral.runtime.execution.evacuation import Evacuation
+from raftoral.runtime.execution.replayer import Replayer
+from raftoral.runtime.execution.run_logs import log_fields, write_log
 from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, pending_steps_of
-from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
-from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
+from raftoral.runtime.execution.vault import ENCRYPTED_EVENTS_MAX
+from raftoral.runtime.execution.version_changes import VersionChanges
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -67,10 +68,10 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
-    from raftoral.replay.interpreter import Begin
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.execution.attempts import Attempt, Attempts
     from raftoral.runtime.execution.port import Port
+    from raftoral.runtime.execution.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.executor")
 log.addFilter(escape_record)
@@ -98,12 +99,6 @@ SLOW_RETRY_MS_MAX: Final = 600_000
 HEARTBEATS_EVERY_S: Final = 2.0
 """The interval at which the heartbeats of running attempts are proposed to the group."""
 
-CACHED_HANDOVERS_PER_TICK: Final = 250
-"""The number of cached runs that a leaving node hands over per tick."""
-
-EVICTED_HANDOVERS_PER_TICK: Final = 1_000
-"""The number of evicted runs that a leaving node hands over per tick."""
-
 
 class EvictedRun(NamedTuple):
     """The summary that is kept for a live run that is not in the cache."""
@@ -123,11 +118,6 @@ def _evicted_run(
 
 def _may_unblock(event: bytes) -> bool:
     return is_kind(event, CancelRequested) or is_kind(event, StepSkipped)
-
-
-def _log_fields(run: Run) -> dict[str, str]:
-    """Return the extra fields for a log record about a run."""
-    return {"run": run.id, "workflow": run.name}
 
 
 class Executor:
@@ -154,12 +144,10 @@ class Executor:
         self._refusal = loader.refusal
         self._counters = attempts.tally
         self._phases = attempts.together
-        self._watchdog = watchdog
         self.generators_max = generators_max
         self._loop = asyncio.get_running_loop()
         self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
         self._env = _NodeEnvironment(port, loader, watchdog, chance)
-        self._driver = Driver(port, loader, attempts, watchdog, self._alarms, self._on_progress)
         self._agenda = Agenda()
         self._scheduled = False
         self._heartbeats_at = 0.0
@@ -170,15 +158,32 @@ class Executor:
         """Other nodes' new runs, with their start times. Most finish before this node needs to replay them."""
         self._slow: Counter[RunId] = Counter()
         """How often a step of each run was aborted because it computed for too long."""
-        self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
-        self._revisions: dict[str, tuple[Definition | None, Index]] = {}
-        """The newest revision for each meaning hash in use."""
+        self._refused_elsewhere: set[RunId] = set()
+        """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
+        self._settlements: list[PendingSettlement] = []
+        """The batch that the driver fills during a time slice, and that is flushed at its end."""
         self._step_counts: StepCounts | None = None
         self._published = False
         self._is_up = False
         """Whether the last tick found this node up in the group, and nothing has been applied since."""
-        self._stops = False
         self._closed = False
+        self._evacuation = Evacuation(node, port, self.live, self._lost_attempts)
+        self._driver = Driver(
+            port,
+            loader,
+            attempts,
+            watchdog,
+            self._alarms,
+            self._on_progress,
+            evacuation=self._evacuation,
+            settlements=self._settlements,
+            refused_elsewhere=self._refused_elsewhere,
+        )
+        self._replayer = Replayer(
+            port, loader, watchdog, self._missing_definition.add, self._retry_slow
+        )
+        self._decryptor = Decryptor(port, self._replayer, self._on_decrypted)
+        self._versions = VersionChanges(node, port, loader, watchdog, self._driver)
 
     # -------------------------------------------------------------- opening and closing
     def load(self) -> None:
@@ -191,8 +196,8 @@ class Executor:
 
     def _load_all(self) -> None:
         self._is_up = False
-        self._definitions.clear()
-        self._revisions.clear()
+        self._replayer.clear_definitions()
+        self._versions.clear_revisions()
         for run_id, owner in runs.live_owners(self._port.reader):
             if run_id not in self.live:
                 self.evicted[run_id] = _evicted_run(owner)
@@ -226,9 +231,8 @@ class Executor:
             if run.fault != previous.fault or (not events and run != previous):
                 self._parked(run)
         self._load_all()
-        self._lost_attempts = {
-            run_id: epoch for run_id, epoch in self._lost_attempts.items() if self.is_live(run_id)
-        }
+        for run_id in [each for each in self._lost_attempts if not self.is_live(each)]:
+            del self._lost_attempts[run_id]
 
     def _missed_events(self, cached: CachedRun) -> tuple[Run, list[bytes]] | None:
         """Return a run's record from a snapshot and the events that it skipped, or None if it must be rebuilt."""
@@ -241,19 +245,19 @@ class Executor:
         events = runs.history(reader, cached.id, previous.length)
         if chained(previous.chain, events) != run.chain:
             return None
-        return run, events if run.beside == previous.beside else [
-            *events,
-            *runs.beside(reader, run),
-        ]
+        if run.beside != previous.beside:
+            events = [*events, *runs.beside(reader, run)]
+        return run, events
 
     def close(self) -> None:
         """Close all replays and cancel all attempts. Work that was not settled will run again."""
-        self._closed = self._driver.closed = True
+        self._closed = True
+        self._driver.close()
         self._close_all()
 
     def _close_all(self, *, keep_alarms: bool = False) -> None:
         for cached in self.live.values():
-            self._close_run(cached)
+            self._replayer.close(cached)
         self.live.clear()
         self.evicted.clear()
         self._agenda.clear()
@@ -321,13 +325,7 @@ class Executor:
     async def decrypted(self, run_id: RunId) -> None:
         """Wait up to 0.2 s for an encrypted run to be replayed on this node, so that it can be shown."""
         self.attempted(run_id)
-        for _ in range(40):
-            cached = self.live.get(run_id)
-            if cached is None or cached.vault is None or self.problem(run_id):
-                return
-            if cached.core.replay is not None and not cached.vault.backlog:
-                return
-            await asyncio.sleep(0.005)
+        await wait_until_replayed(run_id, self.live, self.problem)
 
     def queue_of(self, wait: ComputeWait) -> str:
         """Return the queue of a step that has never started, or an empty string if it is not queued."""
@@ -351,141 +349,18 @@ class Executor:
         run = runs.find(self._port.reader, run_id)
         assert run is not None, "an index names a run that is not there"
         del self.evicted[run_id]
+        events_max = ENCRYPTED_EVENTS_MAX if run.encrypted else EVENTS_MAX
+        core = RunOwner(self._node, run, self._env, events_max=events_max, refusal=self._refusal)
+        cached = self.live[run_id] = CachedRun(run_id, core)
         if run.encrypted:
-            return self._load_encrypted(run)
-        cached = self.live[run_id] = CachedRun(
-            run_id, RunOwner(self._node, run, self._env, refusal=self._refusal)
-        )
-        self._build(cached)
-        return cached
-
-    def _load_encrypted(self, run: Run) -> CachedRun:
-        core = RunOwner(self._node, run, self._env, events_max=EVENTS_MAX, refusal=self._refusal)
-        cached = self.live[run.id] = CachedRun(run.id, core)
-        try:
-            sealer = self._port.sealer()
-        except CodecFailed as error:
-            core.stuck = str(error)
-            return cached
-        core.decrypted = cached.vault = Vault(sealer, run, partial(self._on_decrypted, run.id))
-        self._build(cached)
+            self._decryptor.load(cached)
+        else:
+            self._replayer.build(cached)
         return cached
 
     def _on_decrypted(self, run_id: RunId) -> None:
         self._agenda.add(run_id)
         self._work_soon()
-
-    def _is_open(self, cached: CachedRun, vault: Vault) -> bool:
-        """Feed an encrypted run its decrypted events. Return whether all that its owner may read is decrypted."""
-        core, reader = cached.core, self._port.reader
-        if core.replay is None and not (core.stuck or core.slow) and vault.ensure_decrypted(()):
-            self._build(cached)
-        if core.replay is None and cached.definition is not None:
-            # Needed to check other versions against it.
-            vault.ensure_decrypted(runs.live_history(reader, cached.id))
-        if vault.backlog and not self._feed_backlog(cached, vault):
-            return False
-        sealed = []
-        for wait in () if core.replay is None else core.replay.waits.values():
-            if isinstance(wait, (SignalWait, UpdateWait)):
-                oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
-                mail = oldest(reader, cached.id, wait.effect.name)
-                if mail and (payload := sealed_in(mail[1])):
-                    sealed.append(payload)
-        return vault.ensure_decrypted(sealed)
-
-    def _feed_backlog(self, cached: CachedRun, vault: Vault) -> bool:
-        """Feed an encrypted run its backlog. Return False if the backlog is not fully decrypted yet."""
-        core = cached.core
-        if not vault.ensure_decrypted(
-            data for each in vault.backlog if isinstance(each, Committed) for data in each.events
-        ):
-            return False
-        backlog, fed = [*vault.backlog], list[bytes]()
-        vault.backlog.clear()
-        for each in backlog:
-            if isinstance(each, Committed):
-                fed += each.events
-                plain = Committed(each.run, each.base, [*map(vault.event, each.events)])
-                self._run_guarded(cached, partial(core.step, plain))
-            else:
-                core.step(each)
-        vault.release(fed)
-        return True
-
-    def _history(self, cached: CachedRun) -> list[bytes]:
-        """Return a run's plaintext events. Raises `Unavailable` while they are still being decrypted."""
-        reader, run, vault = self._port.reader, cached.core.run, cached.vault
-        events = runs.live_history(reader, cached.id)
-        if not run.encrypted:
-            return events
-        if vault is None or not vault.ensure_decrypted(events):
-            raise Unavailable(f"run {cached.id} is not decrypted yet; try again")
-        return [*map(vault.event, events)]
-
-    def _build(self, cached: CachedRun) -> None:
-        core = cached.core
-        try:
-            found = self._definition(core.run)
-            if found is None:
-                self._missing_definition.add(cached.id)
-                return
-            cached.definition, core.missing, begin = found
-            if cached.vault is not None:
-                reader, run = self._port.reader, core.run
-                more = (*runs.beside(reader, run), *reuse.events_of(reader, run))
-                if not cached.vault.ensure_decrypted(
-                    (*runs.live_history(reader, cached.id), *more)
-                ):
-                    return
-            events = self._history(cached)
-            replay = Replay(cached.id, begin, known=events)
-        except RaftoralError as error:
-            core.stuck = str(error)
-            return
-        except BaseException as error:
-            core.stuck = replay_errors.raised(cached.id, error)
-            return
-        self._run_guarded(cached, lambda: core.begin(replay, events))
-
-    def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
-        """Return a run's definition, the code that this node lacks for it, and its entry point."""
-        key = (run.name, run.version, run.meaning_hash)
-        found = self._definitions.get(key)
-        if found is None:
-            definition = self._port.definition(run)
-            if definition is None:
-                return None
-            missing = self._loader.missing(definition)
-            found = definition, missing, self._loader.start(definition)
-            self._definitions[key] = found
-        return found
-
-    def _run_guarded(self, cached: CachedRun, replay: Callable[[], None]) -> None:
-        """Call ``replay`` under the watchdog. If it fails, mark the run as stuck or slow and close it."""
-        core = cached.core
-        try:
-            with self._watchdog:
-                replay()
-        except StepTooLong as error:
-            core.slow = (
-                f"a step computes for more than {self._watchdog.limit_s:g} s at "
-                f"{replay_errors.last_line(error)}; a workflow only decides, so move the work into an activity"
-            )
-            self._close_run(cached)
-            self._retry_slow(cached)
-        except NonDeterminismError as error:
-            core.stuck = self._divergence(cached, error)
-        except RaftoralError as error:
-            core.stuck = str(error)
-        except BaseException as error:
-            # One run must not stop the others. Even a KeyboardInterrupt comes from the workflow's code here.
-            core.stuck = replay_errors.raised(cached.id, error)
-        if core.stuck:
-            log.error(
-                "run %s stops on this node: %s", cached.id, core.stuck, extra=_log_fields(core.run)
-            )
-            self._close_run(cached)
 
     def _retry_slow(self, cached: CachedRun) -> None:
         """Schedule a retry of an aborted step, with backoff. The node may only have been busy."""
@@ -493,42 +368,18 @@ class Executor:
         delay = min(SLOW_RETRY_MS * 2 ** (self._slow[cached.id] - 1), SLOW_RETRY_MS_MAX)
         self._alarms.add(cached.id, "", Millis(self._port.now() + delay))
 
-    def _divergence(self, cached: CachedRun, error: NonDeterminismError) -> str:
-        found = self._definition(cached.core.run)
-        assert found is not None, "a run without a definition has no replay"
-        try:
-            events = self._history(cached)
-        except Unavailable:
-            return str(error)
-        return replay_errors.describe_divergence(error, found[2], events, self._watchdog)
-
-    def _close_run(self, cached: CachedRun) -> None:
-        """Close a run's replay under the watchdog, since its `finally` blocks are workflow code too."""
-        try:
-            with self._watchdog:
-                cached.close()
-        except StepTooLong:
-            limit = self._watchdog.limit_s
-            log.exception("run %s: a `finally` block ran for more than %g s", cached.id, limit)
-        except BaseException:
-            log.exception("run %s: a `finally` block failed", cached.id)
-
     def _evict(self) -> None:
         """Evict waiting runs, least recently used first, while the cache is over its limit."""
         surplus = len(self.live) - self.generators_max
         for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
             run_id, cached = next(iter(self.live.items()))
-            if (
-                cached.core.is_evictable()
-                and surplus > 0
-                and not (cached.vault and cached.vault.busy)
-            ):
-                core = cached.core
+            core, vault = cached.core, cached.vault
+            if core.is_evictable() and surplus > 0 and not (vault and vault.busy):
                 self.evicted[run_id] = _evicted_run(
                     core.run.owner, core.waiting_for(), pending_steps_of(core.replay)
                 )
                 del self.live[run_id]
-                self._close_run(cached)
+                self._replayer.close(cached)
                 surplus -= 1
             else:
                 self.live.move_to_end(run_id)
@@ -550,10 +401,8 @@ class Executor:
                         else:
                             self._counters.started[run.name] += 1
                 case execution.OwnerChanged(run, lost):
-                    self._counters.taken_over += run.owner == self._node and lost not in (
-                        NOBODY,
-                        self._node,
-                    )
+                    is_takeover = lost not in (NOBODY, self._node)
+                    self._counters.taken_over += is_takeover and run.owner == self._node
                     self._owner_changed(run, lost)
                 case execution.Parked(run):
                     self._parked(run)
@@ -591,7 +440,7 @@ class Executor:
         """
         if not self._published and self._port.published():
             self._published = True
-            self._driver.leaves |= self._node not in runs.members_up(self._port.reader)
+            self._evacuation.on_published()
             self._schedule_own()
 
     def _schedule_own(self) -> None:
@@ -606,9 +455,9 @@ class Executor:
             for data in events:
                 if is_kind(data, ActivityEnded):
                     self._counters.steps[run.name] += 1
-                    self._driver.refused_elsewhere.discard(run.id)
+                    self._refused_elsewhere.discard(run.id)
                 elif is_log(data):
-                    self._write_log(run, data)
+                    write_log(run, self.live.get(run.id), data)
             if not is_live:
                 self._counters.ended[run.name, run.status] += 1
         elif is_live and not run.owner and any(map(_may_unblock, events)):
@@ -616,7 +465,7 @@ class Executor:
             self._driver.adopt(run, self._node)
         cached = self.live.get(run.id)
         if not is_live:
-            self._driver.refused_elsewhere.discard(run.id)
+            self._refused_elsewhere.discard(run.id)
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
             self._lost_attempts.pop(run.id, None)
@@ -625,14 +474,10 @@ class Executor:
             self.live.pop(run.id, None)
             self.evicted.pop(run.id, None)
             if cached is not None:
-                self._close_run(cached)
+                self._replayer.close(cached)
             return
-        if (
-            cached is not None
-            or is_own
-            or run.id not in self._young
-            or self._step_counts is not None
-        ):
+        is_followed = cached is not None or is_own or run.id not in self._young
+        if is_followed or self._step_counts is not None:
             self._agenda.add(run.id)
         if cached is not None:
             self._feed(cached, Committed(run, base, events))
@@ -646,18 +491,16 @@ class Executor:
                 vault.backlog.append(committed)
                 return
             committed.events = plain
-        self._run_guarded(cached, partial(cached.core.step, committed))
+        self._replayer.run_guarded(cached, partial(cached.core.step, committed))
 
     def _regenerated(self, run: Run) -> None:
         """Evict a run and schedule it for loading, because its cached state belongs to another history."""
         old = self.live.pop(run.id, None)
         if old is not None:
-            self._close_run(old)
+            self._replayer.close(old)
             previous = old.core.run
-            if old.lost_attempt and (previous.epoch, previous.generation) == (
-                run.epoch,
-                run.generation,
-            ):
+            is_same = (previous.epoch, previous.generation) == (run.epoch, run.generation)
+            if old.lost_attempt and is_same:
                 self._lost_attempts[run.id] = run.epoch
         self.evicted[run.id] = _evicted_run(run.owner)
         self._agenda.add(run.id)
@@ -665,11 +508,11 @@ class Executor:
     def _owner_changed(self, run: Run, lost: NodeId) -> None:
         self._agenda.add_backlog((run.id,))
         if run.owner == self._node and run.refused:
-            self._driver.refused_elsewhere.add(run.id)
+            self._refused_elsewhere.add(run.id)
         else:
-            self._driver.refused_elsewhere.discard(run.id)
+            self._refused_elsewhere.discard(run.id)
         if not run.owner:
-            log.warning("run %s is parked: %s", run.id, run.reason, extra=_log_fields(run))
+            log.warning("run %s is parked: %s", run.id, run.reason, extra=log_fields(run))
         if (evicted := self.evicted.get(run.id)) is not None:
             self.evicted[run.id] = _evicted_run(run.owner, evicted.waiting_for, evicted.spots)
         cached = self.live.get(run.id)
@@ -704,21 +547,6 @@ class Executor:
         if cached is not None:
             cached.core.step(MailArrived(name))
 
-    def _write_log(self, run: Run, data: bytes) -> None:
-        """Write a run's `Log` event to the node's log, with the file and line that yielded it."""
-        line, cached = decode(data), self.live.get(run.id)
-        assert isinstance(line, Logged)
-        replay = None if cached is None else cached.core.replay
-        place = None if replay is None else replay.logged_at.pop(line.path, None)
-        if log.isEnabledFor(logging.INFO):
-            file, number = place or (run.name, 0)
-            args = run.id, "encrypted" if run.encrypted else visible(line.text)
-            extra = {**_log_fields(run), "step": line.path}
-            record = log.makeRecord(
-                log.name, logging.INFO, file, number, "run %s: %s", args, None, run.name, extra
-            )
-            log.handle(record)
-
     # -------------------------------------------------------------- processing runs
     def _work(self) -> None:
         """Process runs from the agenda for one time slice, then propose their settlements together."""
@@ -736,7 +564,7 @@ class Executor:
             if clock() > until and agenda:
                 self._work_soon()
                 break
-        if self._driver.settlements:
+        if self._settlements:
             self._phases.do(self._driver.flush)
         if len(self.live) > self.generators_max:
             self._evict()
@@ -763,7 +591,7 @@ class Executor:
             cached = self._load_run(run_id)
         else:
             self.live.move_to_end(run_id)
-        if cached.vault is not None and not self._is_open(cached, cached.vault):
+        if cached.vault is not None and not self._decryptor.catch_up(cached, cached.vault):
             return
         if self._lost_attempts.get(run_id) == cached.core.run.epoch:
             # Only a new epoch gives the next attempt a new number.
@@ -772,65 +600,16 @@ class Executor:
                 self._driver.hand_over(cached, self._node, "it had to be rebuilt", planned=True)
         elif (
             self._published
-            and not self._chooses_version(cached)
-            and not self._takes_correction(cached)
+            and not self._versions.move_to_newest(cached)
+            and not self._versions.move_to_amendment(cached)
         ):
             self._driver.act(cached)
 
-    def _chooses_version(self, cached: CachedRun) -> bool:
-        """Move a run that continued with ``on_newest`` to the version that new runs use, if it is compatible."""
-        run = cached.core.run
-        if not run.newest or run.owner != self._node or cached.definition is None:
-            return False
-        if cached.core.idle():
-            newest, index = self._port.newest(run)
-            if (
-                newest is None
-                or self._loader.missing(newest)
-                or (
-                    newest != cached.definition
-                    and self._incompatibility(cached, newest, other_undo=True)
-                )
-            ):
-                newest = cached.definition
-            # A failed proposal is retried, by the next owner at the latest.
-            self._driver.migrate(cached, newest, index).add_done_callback(lambda f: f.exception())
-        return True
-
     def amended(self) -> None:
         """Check this node's runs against the amended code of their versions."""
-        self._revisions.clear()
+        self._versions.clear_revisions()
         self._schedule_own()
         self._work_soon()
-
-    def _takes_correction(self, cached: CachedRun) -> bool:
-        """Move an idle run to the newest revision of its version, if it is compatible."""
-        run, own = cached.core.run, cached.definition
-        if run.owner != self._node or own is None:
-            return False
-        if own.meaning_hash not in self._revisions:
-            self._revisions[own.meaning_hash] = self._port.last_revision(run)
-        new, index = self._revisions[own.meaning_hash]
-        if (
-            new is None
-            or new.meaning_hash in (own.meaning_hash, cached.incompatible_hash)
-            or not cached.core.idle()
-        ):
-            return False
-        if reason := self._loader.missing(new) or self._incompatibility(
-            cached, new, other_undo=True
-        ):
-            log.warning(
-                "run %s stays on the previous code of %s: %s",
-                run.id,
-                new,
-                reason,
-                extra=_log_fields(run),
-            )
-            cached.incompatible_hash = new.meaning_hash
-            return False
-        self._driver.migrate(cached, new, index).add_done_callback(lambda f: f.exception())
-        return True
 
     def _on_progress(self, run_ids: list[RunId]) -> None:
         """Schedule runs whose attempts have made progress or ended."""
@@ -852,22 +631,23 @@ class Executor:
 
     def tick(self, *, leaves_cluster: bool = False) -> None:
         """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
-        self._driver.has_deadline = self._stops or leaves_cluster
-        if self._is_up and not (self.live or self.evicted or self._stops):
+        evacuation = self._evacuation
+        if self._is_up and not (self.live or self.evicted or evacuation.stops):
             return
+        evacuation.update_deadline(leaves_cluster=leaves_cluster)
         self.catalog_changed()
-        self._check_published()
-        self._follow_old_runs()
+        if not self._published:
+            self._check_published()
+        if self._young:
+            self._follow_old_runs()
         self._report_heartbeats()
         self._fire_alarms()
-        for run_id in [*self._driver.to_adopt]:
-            self._driver.adopt(self._driver.to_adopt.pop(run_id), self._node)
-        if self._published:
-            self._send_away_if_it_leaves(runs.members_up(self._port.reader))
-            self._is_up = not self._driver.leaves
-        if self._driver.leaves and self._driver.has_deadline:
-            for cached in self.live.values():
-                self._driver.end_blocked_attempts(cached)
+        self._driver.retry_adoptions(self._node)
+        if evacuation.tick(self._driver, published=self._published):
+            # This node was marked down only briefly, and started nothing in that time.
+            self._schedule_own()
+            self._work()
+        self._is_up = self._published and not evacuation.leaves
 
     def _follow_old_runs(self) -> None:
         """Load other nodes' runs that are older than `YOUNG_S`, so that they are ready for a takeover."""
@@ -892,7 +672,7 @@ class Executor:
             self._missing_definition.discard(run_id)
             cached = self.live.get(run_id)
             if cached is not None and cached.core.replay is None:
-                self._build(cached)
+                self._replayer.build(cached)
                 self._agenda.add(run_id)
         if self._agenda:
             self._work_soon()
@@ -911,94 +691,21 @@ class Executor:
                 f"run {run_id} has just ended, or has not started on this node; try again"
             )
         cached = self.live.get(run_id) or self._load_run(run_id)
-        run = cached.core.run
-        if missing := self._loader.missing(definition):
-            raise RunConflict(f"run {run_id} stays on version {run.version}: {missing}").quoting("")
-        lags = cached.vault is not None and (
-            cached.vault.busy or not (cached.core.replay or cached.core.stuck or cached.core.slow)
+        return self._versions.migrate(
+            cached, definition, index, other_undo=other_undo, published=self._published
         )
-        is_free = not run.owner or (run.owner == self._node and cached.core.idle())
-        if lags or not self._published or not is_free:
-            raise Unavailable(
-                f"run {run_id} stays on version {run.version}: it has a step in flight; try again"
-            )
-        reason = self._incompatibility(cached, definition, other_undo=other_undo)
-        if reason:
-            raise RunConflict(f"run {run_id} is not compatible with {definition}").quoting(reason)
-        return self._driver.migrate(cached, definition, index)
-
-    def _incompatibility(
-        self, cached: CachedRun, definition: Definition, *, other_undo: bool
-    ) -> str:
-        """Return why a run cannot continue on ``definition``, or an empty string if it can."""
-        events, begin = self._history(cached), self._loader.start(definition)
-        replay = Replay(cached.id, begin, known=events)
-        try:
-            started = decode(events[0])
-            assert isinstance(started, RunStarted), "it is the first event of each history"
-            self._loader.check_started(definition, started)
-            with self._watchdog:
-                replay.feed_all(events)
-            if cached.core.replay is not None and not other_undo:
-                return undone_otherwise(cached.core.replay, replay)
-        except NonDeterminismError as error:
-            return replay_errors.summarize_divergence(error, begin, events, self._watchdog)
-        except InvalidInput as error:
-            return str(error)
-        except BaseException as error:
-            return replay_errors.raised(cached.id, error)
-        finally:
-            with suppress(BaseException), self._watchdog:
-                replay.close()
-        return ""
 
     def stop(self) -> None:
         """Stop starting attempts. This node's runs are handed over once the group marks it as down."""
-        self._stops = self._driver.leaves = self._driver.has_deadline = True
+        self._evacuation.stop()
 
     def under_way(self) -> list[Attempt]:
         """Return the attempts that are running on this node."""
         return [attempt for cached in self.live.values() for attempt in cached.attempts.values()]
 
     def is_free(self) -> bool:
-        """Return whether this node can stop: it has no work in flight and no runs to hand over in this group.
-
-        Without a leader, nothing can be handed over or settled. If no other member is up, the runs stay with this
-        node until it restarts.
-        """
-        if self.under_way():
-            return False
-        if not self._port.connected():
-            return True
-        up = runs.members_up(self._port.reader)
-        if {*up} - {self._node}:
-            return self._node not in up and not any(runs.owned_ids(self._port.reader, self._node))
-        own = [cached for cached in self.live.values() if cached.core.run.owner == self._node]
-        return all(cached.core.idle() for cached in own)
-
-    def _send_away_if_it_leaves(self, up: list[NodeId]) -> None:
-        """Hand over this node's runs if the group has marked it as down."""
-        left, self._driver.leaves = self._driver.leaves, self._stops or self._node not in up
-        if self._node not in up:
-            self._send_away(up)
-        elif left and not self._stops:
-            self._schedule_own()  # It was marked down only briefly, and started nothing in that time.
-            self._work()
-
-    def _send_away(self, up: list[NodeId]) -> None:
-        """Hand over the idle runs. Runs with work in flight may finish it first."""
-        if not up:
-            return
-        own = [cached for cached in self.live.values() if cached.core.run.owner == self._node]
-        for cached in [cached for cached in own if cached.core.idle()][:CACHED_HANDOVERS_PER_TICK]:
-            cached.lost_attempt |= self._lost_attempts.get(cached.id) == cached.core.run.epoch
-            self._driver.hand_over(cached, home_of(cached.id, up), "its node leaves", planned=True)
-        if not own and any(runs.owned_ids(self._port.reader, self._node)):
-            incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
-            command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK)
-            if self._port.supports("takeover.incarnation"):
-                command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK, True, incarnation)
-            self._port.submit(command.encode(), lambda _response: None)
+        """Return whether this node can stop: it has no work in flight and no runs to hand over in this group."""
+        return not self.under_way() and self._evacuation.is_complete()
 
 
 class _NodeEnvironment:

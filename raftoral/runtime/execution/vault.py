@@ -32,7 +32,7 @@ R = TypeVar("R")
 RETRY_DELAY_S: Final = 1.0
 """The delay before retrying a codec that failed."""
 
-EVENTS_MAX: Final = 500
+ENCRYPTED_EVENTS_MAX: Final = 500
 """The maximum number of events per settlement, so that it stays within an entry's size after encryption."""
 
 INLINE_MAX: Final = 16

@@ -964,7 +964,8 @@ async def test_a_damaged_definition_parks_its_runs_only() -> None:
         damaged = Definition("broken", 1, "rwf", "m", "", "", b"no program")
         for member in made.members:
             member.port.damaged["broken"] = damaged
-            member.executor._loader = PerKind(member.executor._loader)
+            replayer = member.executor._replayer
+            replayer._loader = PerKind(replayer._loader)
         made.start("b", "broken")
         made.start("s", steps, number=1)
         await made.ended("s")

@@ -1,0 +1,125 @@
+"""Prepares encrypted runs for their owners, by decrypting everything that they will read.
+
+The plaintext is kept in each run's `raftoral.runtime.execution.vault.Vault`. This module selects what must be
+decrypted: the history before a replay is built, new events before they are fed, and the oldest message in each
+mailbox that the run waits on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import CodecFailed, Unavailable
+from raftoral.machines import runs
+from raftoral.machines.retry import reuse
+from raftoral.owner.core import Committed
+from raftoral.replay.history import sealed_in
+from raftoral.replay.waits import SignalWait, UpdateWait
+from raftoral.runtime.execution.vault import Vault
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader
+    from raftoral.runtime.execution.driver import CachedRun
+    from raftoral.runtime.execution.port import Port
+    from raftoral.runtime.execution.replayer import Replayer
+
+REPLAY_POLLS_MAX: Final = 40
+REPLAY_POLL_S: Final = 0.005
+"""How many times, and at what interval, `wait_until_replayed` checks a run."""
+
+
+class Decryptor:
+    """Decrypts the encrypted runs of one executor."""
+
+    def __init__(
+        self, port: Port, replayer: Replayer, on_decrypted: Callable[[RunId], None]
+    ) -> None:
+        """``on_decrypted`` is called when a background decryption ends and the run should be processed again."""
+        self._port = port
+        self._replayer = replayer
+        self._on_decrypted = on_decrypted
+
+    def load(self, cached: CachedRun) -> None:
+        """Give a newly cached run its vault and start building its replay. Without the codec, the run is stuck."""
+        core = cached.core
+        try:
+            sealer = self._port.sealer()
+        except CodecFailed as error:
+            core.stuck = str(error)
+            return
+        on_decrypted = partial(self._on_decrypted, cached.id)
+        core.decrypted = cached.vault = Vault(sealer, core.run, on_decrypted)
+        self._replayer.build(cached)
+
+    def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
+        """Feed a run its decrypted events. Return whether everything that its owner may read is decrypted."""
+        core, reader = cached.core, self._port.reader
+        if core.replay is None and not (core.stuck or core.slow) and vault.ensure_decrypted(()):
+            self._replayer.build(cached)
+        if core.replay is None and cached.definition is not None:
+            # Other versions may have to be checked against the history.
+            vault.ensure_decrypted(runs.live_history(reader, cached.id))
+        if vault.backlog and not self._feed_backlog(cached, vault):
+            return False
+        sealed = []
+        for wait in () if core.replay is None else core.replay.waits.values():
+            if isinstance(wait, (SignalWait, UpdateWait)):
+                oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
+                mail = oldest(reader, cached.id, wait.effect.name)
+                if mail and (payload := sealed_in(mail[1])):
+                    sealed.append(payload)
+        return vault.ensure_decrypted(sealed)
+
+    def _feed_backlog(self, cached: CachedRun, vault: Vault) -> bool:
+        """Feed a run its backlog. Return False if the backlog is not fully decrypted yet."""
+        core = cached.core
+        if not vault.ensure_decrypted(
+            data for each in vault.backlog if isinstance(each, Committed) for data in each.events
+        ):
+            return False
+        backlog, fed = [*vault.backlog], list[bytes]()
+        vault.backlog.clear()
+        for each in backlog:
+            if isinstance(each, Committed):
+                fed += each.events
+                plain = Committed(each.run, each.base, [*map(vault.event, each.events)])
+                self._replayer.run_guarded(cached, partial(core.step, plain))
+            else:
+                core.step(each)
+        vault.release(fed)
+        return True
+
+
+def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
+    """Return whether all events that a new replay reads are decrypted. If not, start decrypting them."""
+    run = cached.core.run
+    others = (*runs.beside(reader, run), *reuse.events_of(reader, run))
+    return vault.ensure_decrypted((*runs.live_history(reader, cached.id), *others))
+
+
+def plain_history(reader: Reader, cached: CachedRun) -> list[bytes]:
+    """Return a run's plaintext events. Raises `Unavailable` while they are still being decrypted."""
+    events, vault = runs.live_history(reader, cached.id), cached.vault
+    if not cached.core.run.encrypted:
+        return events
+    if vault is None or not vault.ensure_decrypted(events):
+        raise Unavailable(f"run {cached.id} is not decrypted yet; try again")
+    return [*map(vault.event, events)]
+
+
+async def wait_until_replayed(
+    run_id: RunId, cache: Mapping[RunId, CachedRun], problem: Callable[[RunId], str]
+) -> None:
+    """Wait briefly until an encrypted run's replay is up to date, or the run has a ``problem``."""
+    for _ in range(REPLAY_POLLS_MAX):
+        cached = cache.get(run_id)
+        if cached is None or cached.vault is None or problem(run_id):
+            return
+        if cached.core.replay is not None and not cached.vault.backlog:
+            return
+        await asyncio.sleep(REPLAY_POLL_S)

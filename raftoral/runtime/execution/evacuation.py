@@ -1,0 +1,106 @@
+"""Hands this node's runs to other members when it leaves a group or stops.
+
+A leaving node starts no new attempts. It hands over its idle cached runs one by one, lets the others finish
+their work in flight, and finally has the group reassign its evicted runs in batches.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines import runs
+from raftoral.machines.commands import TakeOver
+from raftoral.machines.placement import home_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.ids import Epoch, NodeId, RunId
+    from raftoral.runtime.execution.driver import CachedRun, Driver
+    from raftoral.runtime.execution.port import Port
+
+CACHED_HANDOVERS_PER_TICK: Final = 250
+"""The number of cached runs that a leaving node hands over per tick."""
+
+EVICTED_HANDOVERS_PER_TICK: Final = 1_000
+"""The number of evicted runs that a leaving node hands over per tick."""
+
+
+class Evacuation:
+    """Tracks whether this node is leaving one group, and moves its runs away if it is."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        port: Port,
+        cache: Mapping[RunId, CachedRun],
+        lost_attempts: Mapping[RunId, Epoch],
+    ) -> None:
+        """``cache`` and ``lost_attempts`` belong to the executor, and are only read here."""
+        self._node = node
+        self._port = port
+        self._cache = cache
+        self._lost_attempts = lost_attempts
+        self.stops = False
+        """Whether this node is stopping."""
+        self.leaves = False
+        """Whether this node is leaving or stopping, and therefore starts no attempts."""
+        self.has_deadline = False
+        """Whether it is stopping or leaving the cluster. Rebalancing waits for attempts without a time limit."""
+
+    def stop(self) -> None:
+        """Record that this node is stopping."""
+        self.stops = self.leaves = self.has_deadline = True
+
+    def on_published(self) -> None:
+        """Start leaving if the group has marked this node as down. Called once its start is applied."""
+        self.leaves |= self._node not in runs.members_up(self._port.reader)
+
+    def update_deadline(self, *, leaves_cluster: bool) -> None:
+        """Record whether this node is being removed from the cluster, which limits how long attempts may run."""
+        self.has_deadline = self.stops or leaves_cluster
+
+    def tick(self, driver: Driver, *, published: bool) -> bool:
+        """Hand over runs if the group has marked this node as down, and end the attempts that can resume elsewhere.
+
+        Returns True if the node was leaving and is up again, so that its runs must be resumed.
+        """
+        was_leaving = self.leaves
+        if published:
+            up = runs.members_up(self._port.reader)
+            self.leaves = self.stops or self._node not in up
+            if up and self._node not in up:
+                self._hand_over(driver, up)
+        if self.leaves and self.has_deadline:
+            for cached in self._cache.values():
+                driver.end_blocked_attempts(cached)
+        return was_leaving and not self.leaves
+
+    def is_complete(self) -> bool:
+        """Return whether this node has no runs left to hand over, and no events left to settle.
+
+        Without a leader, nothing can be handed over or settled. If no other member is up, the runs stay with this
+        node until it restarts.
+        """
+        if not self._port.connected():
+            return True
+        up = runs.members_up(self._port.reader)
+        if {*up} - {self._node}:
+            return self._node not in up and not any(runs.owned_ids(self._port.reader, self._node))
+        return all(cached.core.idle() for cached in self._own_runs())
+
+    def _own_runs(self) -> list[CachedRun]:
+        return [cached for cached in self._cache.values() if cached.core.run.owner == self._node]
+
+    def _hand_over(self, driver: Driver, up: list[NodeId]) -> None:
+        """Hand over the idle runs to the members that are ``up``. Runs with work in flight may finish it first."""
+        own = self._own_runs()
+        for cached in [cached for cached in own if cached.core.idle()][:CACHED_HANDOVERS_PER_TICK]:
+            cached.lost_attempt |= self._lost_attempts.get(cached.id) == cached.core.run.epoch
+            driver.hand_over(cached, home_of(cached.id, up), "its node leaves", planned=True)
+        if not own and any(runs.owned_ids(self._port.reader, self._node)):
+            incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
+            command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK)
+            if self._port.supports("takeover.incarnation"):
+                command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK, True, incarnation)
+            self._port.submit(command.encode(), lambda _response: None)

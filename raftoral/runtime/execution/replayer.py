@@ -1,0 +1,134 @@
+"""Builds, advances and closes the replays of cached runs.
+
+All three run workflow code, so they happen under the watchdog, and an error affects only the run that raised it.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from raftoral.errors import NonDeterminismError, RaftoralError, Unavailable
+from raftoral.replay.interpreter import Replay
+from raftoral.runtime.execution import replay_errors
+from raftoral.runtime.execution.decryption import plain_history, prepare_history
+from raftoral.runtime.execution.run_logs import log_fields
+from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.ids import RunId
+    from raftoral.machines.runs import Run
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.loader import Loader
+    from raftoral.replay.interpreter import Begin
+    from raftoral.runtime.execution.driver import CachedRun
+    from raftoral.runtime.execution.port import Port
+
+log = logging.getLogger("raftoral.executor")
+
+
+class Replayer:
+    """Runs the workflow code for the runs of one executor."""
+
+    def __init__(
+        self,
+        port: Port,
+        loader: Loader,
+        watchdog: Watchdog,
+        on_missing_definition: Callable[[RunId], None],
+        on_slow: Callable[[CachedRun], None],
+    ) -> None:
+        """``on_missing_definition`` is called if this node's registry lags, and ``on_slow`` if a step was aborted."""
+        self._port = port
+        self._loader = loader
+        self._watchdog = watchdog
+        self._on_missing_definition = on_missing_definition
+        self._on_slow = on_slow
+        self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
+
+    def clear_definitions(self) -> None:
+        """Discard the cached definitions, because the application may have changed."""
+        self._definitions.clear()
+
+    def build(self, cached: CachedRun) -> None:
+        """Create a run's replay from its stored history, once its definition is here and its events are decrypted."""
+        core = cached.core
+        try:
+            found = self._definition(core.run)
+            if found is None:
+                self._on_missing_definition(cached.id)
+                return
+            cached.definition, core.missing, begin = found
+            vault = cached.vault
+            if vault is not None and not prepare_history(self._port.reader, cached, vault):
+                return
+            events = plain_history(self._port.reader, cached)
+            replay = Replay(cached.id, begin, known=events)
+        except RaftoralError as error:
+            core.stuck = str(error)
+            return
+        except BaseException as error:
+            core.stuck = replay_errors.raised(cached.id, error)
+            return
+        self.run_guarded(cached, lambda: core.begin(replay, events))
+
+    def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
+        """Return a run's definition, the code that this node lacks for it, and its entry point."""
+        key = (run.name, run.version, run.meaning_hash)
+        found = self._definitions.get(key)
+        if found is None:
+            definition = self._port.definition(run)
+            if definition is None:
+                return None
+            missing = self._loader.missing(definition)
+            found = definition, missing, self._loader.start(definition)
+            self._definitions[key] = found
+        return found
+
+    def run_guarded(self, cached: CachedRun, replay: Callable[[], None]) -> None:
+        """Call ``replay`` under the watchdog. If it fails, mark the run as stuck or slow and close it."""
+        core = cached.core
+        try:
+            with self._watchdog:
+                replay()
+        except StepTooLong as error:
+            core.slow = (
+                f"a step computes for more than {self._watchdog.limit_s:g} s at "
+                f"{replay_errors.last_line(error)}; a workflow only decides, so move the work into an activity"
+            )
+            self.close(cached)
+            self._on_slow(cached)
+        except NonDeterminismError as error:
+            core.stuck = self._divergence(cached, error)
+        except RaftoralError as error:
+            core.stuck = str(error)
+        except BaseException as error:
+            # One run must not stop the others. Even a KeyboardInterrupt comes from the workflow's code here.
+            core.stuck = replay_errors.raised(cached.id, error)
+        if core.stuck:
+            log.error(
+                "run %s stops on this node: %s", cached.id, core.stuck, extra=log_fields(core.run)
+            )
+            self.close(cached)
+
+    def _divergence(self, cached: CachedRun, error: NonDeterminismError) -> str:
+        found = self._definition(cached.core.run)
+        assert found is not None, "a run without a definition has no replay"
+        try:
+            events = plain_history(self._port.reader, cached)
+        except Unavailable:
+            return str(error)
+        return replay_errors.describe_divergence(error, found[2], events, self._watchdog)
+
+    def close(self, cached: CachedRun) -> None:
+        """Close a run's replay under the watchdog, since its `finally` blocks are workflow code too."""
+        try:
+            with self._watchdog:
+                cached.close()
+        except StepTooLong:
+            limit = self._watchdog.limit_s
+            log.exception("run %s: a `finally` block ran for more than %g s", cached.id, limit)
+        except BaseException:
+            log.exception("run %s: a `finally` block failed", cached.id)

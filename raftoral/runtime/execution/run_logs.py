@@ -1,0 +1,36 @@
+"""Writes the `Log` events of runs to the node's log."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from raftoral.replay.history import Logged, decode
+from raftoral.replay.text import visible
+
+if TYPE_CHECKING:
+    from raftoral.machines.runs import Run
+    from raftoral.runtime.execution.driver import CachedRun
+
+log = logging.getLogger("raftoral.executor")
+
+
+def log_fields(run: Run) -> dict[str, str]:
+    """Return the extra fields for a log record about a run."""
+    return {"run": run.id, "workflow": run.name}
+
+
+def write_log(run: Run, cached: CachedRun | None, data: bytes) -> None:
+    """Write a committed `Log` event, with the file and line that yielded it if the run is cached."""
+    line = decode(data)
+    assert isinstance(line, Logged)
+    replay = None if cached is None else cached.core.replay
+    place = None if replay is None else replay.logged_at.pop(line.path, None)
+    if log.isEnabledFor(logging.INFO):
+        file, number = place or (run.name, 0)
+        args = run.id, "encrypted" if run.encrypted else visible(line.text)
+        extra = {**log_fields(run), "step": line.path}
+        record = log.makeRecord(
+            log.name, logging.INFO, file, number, "run %s: %s", args, None, run.name, extra
+        )
+        log.handle(record)

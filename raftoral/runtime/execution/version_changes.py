@@ -1,0 +1,143 @@
+"""Moves live runs to other code: the newest version, an amended revision, or a version that an operator chose.
+
+A run is moved only while it is idle, and only to code that can replay its history.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftoral.errors import InvalidInput, NonDeterminismError, RunConflict, Unavailable
+from raftoral.replay.history import RunStarted, decode
+from raftoral.replay.interpreter import Replay, undone_otherwise
+from raftoral.runtime.execution import replay_errors
+from raftoral.runtime.execution.decryption import plain_history
+from raftoral.runtime.execution.run_logs import log_fields
+
+if TYPE_CHECKING:
+    from asyncio import Future
+
+    from raftoral.ids import Index, NodeId
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.loader import Loader
+    from raftoral.runtime.execution.driver import CachedRun, Driver
+    from raftoral.runtime.execution.port import Port
+    from raftoral.runtime.execution.watchdog import Watchdog
+
+log = logging.getLogger("raftoral.executor")
+
+
+class VersionChanges:
+    """Checks and proposes the version changes for the runs of one executor."""
+
+    def __init__(
+        self, node: NodeId, port: Port, loader: Loader, watchdog: Watchdog, driver: Driver
+    ) -> None:
+        self._node = node
+        self._port = port
+        self._loader = loader
+        self._watchdog = watchdog
+        self._driver = driver
+        self._revisions: dict[str, tuple[Definition | None, Index]] = {}
+        """The newest revision for each meaning hash in use."""
+
+    def clear_revisions(self) -> None:
+        """Discard the cached revisions, because the deployed code may have changed."""
+        self._revisions.clear()
+
+    def move_to_newest(self, cached: CachedRun) -> bool:
+        """Move a run that continued with ``on_newest`` to the version that new runs use, if it is compatible.
+
+        Returns True while the run has to wait for that choice to be committed.
+        """
+        run, current = cached.core.run, cached.definition
+        if not run.newest or run.owner != self._node or current is None:
+            return False
+        if cached.core.idle():
+            newest, index = self._port.newest(run)
+            if (
+                newest is None
+                or self._loader.missing(newest)
+                or (newest != current and self._incompatibility(cached, newest))
+            ):
+                newest = current
+            # A failed proposal is retried, by the next owner at the latest.
+            self._driver.migrate(cached, newest, index).add_done_callback(lambda f: f.exception())
+        return True
+
+    def move_to_amendment(self, cached: CachedRun) -> bool:
+        """Move an idle run to the newest revision of its version, if compatible. Return whether that was proposed."""
+        run, current = cached.core.run, cached.definition
+        if run.owner != self._node or current is None:
+            return False
+        if current.meaning_hash not in self._revisions:
+            self._revisions[current.meaning_hash] = self._port.last_revision(run)
+        revision, index = self._revisions[current.meaning_hash]
+        if (
+            revision is None
+            or revision.meaning_hash in (current.meaning_hash, cached.incompatible_hash)
+            or not cached.core.idle()
+        ):
+            return False
+        if reason := self._loader.missing(revision) or self._incompatibility(cached, revision):
+            message = "run %s stays on the previous code of %s: %s"
+            log.warning(message, run.id, revision, reason, extra=log_fields(run))
+            cached.incompatible_hash = revision.meaning_hash
+            return False
+        self._driver.migrate(cached, revision, index).add_done_callback(lambda f: f.exception())
+        return True
+
+    def migrate(
+        self,
+        cached: CachedRun,
+        definition: Definition,
+        index: Index,
+        *,
+        other_undo: bool,
+        published: bool,
+    ) -> Future[None]:
+        """Move a run to ``definition``; see `raftoral.runtime.execution.executor.Executor.migrate`.
+
+        ``published`` is whether the group has applied this node's current start.
+        """
+        core, run = cached.core, cached.core.run
+        if missing := self._loader.missing(definition):
+            raise RunConflict(f"run {run.id} stays on version {run.version}: {missing}").quoting("")
+        lags = cached.vault is not None and (
+            cached.vault.busy or not (core.replay or core.stuck or core.slow)
+        )
+        is_free = not run.owner or (run.owner == self._node and core.idle())
+        if lags or not published or not is_free:
+            raise Unavailable(
+                f"run {run.id} stays on version {run.version}: it has a step in flight; try again"
+            )
+        if reason := self._incompatibility(cached, definition, other_undo=other_undo):
+            raise RunConflict(f"run {run.id} is not compatible with {definition}").quoting(reason)
+        return self._driver.migrate(cached, definition, index)
+
+    def _incompatibility(
+        self, cached: CachedRun, definition: Definition, *, other_undo: bool = True
+    ) -> str:
+        """Return why a run cannot continue on ``definition``, or an empty string if it can."""
+        events, begin = plain_history(self._port.reader, cached), self._loader.start(definition)
+        replay = Replay(cached.id, begin, known=events)
+        try:
+            started = decode(events[0])
+            assert isinstance(started, RunStarted), "it is the first event of each history"
+            self._loader.check_started(definition, started)
+            with self._watchdog:
+                replay.feed_all(events)
+            if cached.core.replay is not None and not other_undo:
+                return undone_otherwise(cached.core.replay, replay)
+        except NonDeterminismError as error:
+            return replay_errors.summarize_divergence(error, begin, events, self._watchdog)
+        except InvalidInput as error:
+            return str(error)
+        except BaseException as error:
+            return replay_errors.raised(cached.id, error)
+        finally:
+            with suppress(BaseException), self._watchdog:
+                replay.close()
+        return ""
