@@ -1,8 +1,8 @@
-"""What one model request or tool call adds to the usage of an agent's run.
+"""Measures the usage that one model request or tool call adds to an agent run.
 
-Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so a difference
-between two readings cannot say whose an increment was. While a call is measured, the object therefore has
-a subclass that reports each increment to the meters in the context of the task that makes it.
+Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so the difference between
+two readings cannot be attributed to one call. While a call is measured, the object's class is therefore swapped
+for a subclass that reports each increment to the meters of the current task.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Counts: TypeAlias = "dict[str, Any]"
 _DETAIL: Final = "details."
 _meters: ContextVar[tuple[tuple[object, Counts], ...]] = ContextVar("meters", default=())
 _measuring: Final[Counter[int]] = Counter()
-"""How many calls are being measured, by the ``id`` of their usage."""
+"""The number of calls being measured, keyed by the ``id`` of their usage object."""
 
 
 def counts(usage: Any) -> Counts:
@@ -50,24 +50,24 @@ def measured(usage: Any) -> Iterator[Counts]:
 
 
 def stored(spent: Counts, *without: Any) -> dict[str, int | str]:
-    """Return counters as they are stored, less those of the usages ``without``."""
-    left = dict(spent)
+    """Return the counters in stored form, after subtracting the usages in ``without``."""
+    remaining = dict(spent)
     for usage in without:
         for name, number in counts(usage).items():
-            left[name] = left.get(name, 0) - number
-    return {name: n if isinstance(n, int) else str(n) for name, n in left.items() if n > 0}
+            remaining[name] = remaining.get(name, 0) - number
+    return {name: n if isinstance(n, int) else str(n) for name, n in remaining.items() if n > 0}
 
 
 def restore(usage: Any, spent: Mapping[str, int | str]) -> None:
     """Add stored counters to ``usage``."""
-    more = _plain(type(usage))()
+    increment = _plain(type(usage))()
     for name, text in spent.items():
         number = text if isinstance(text, int) else (Decimal if name == "cost" else float)(text)
         if name.startswith(_DETAIL):
-            more.details[name.removeprefix(_DETAIL)] = number
+            increment.details[name.removeprefix(_DETAIL)] = number
         else:
-            setattr(more, name, number)
-    usage.incr(more)
+            setattr(increment, name, number)
+    usage.incr(increment)
 
 
 def _report(usage: object, name: str, increment: Any) -> None:
@@ -87,11 +87,11 @@ def _reporting(plain: Any) -> type:
             _report(self, name, value - (getattr(self, name, None) or 0))
         plain.__setattr__(self, name, value)
 
-    def incr(self: Any, more: Any) -> None:
-        for name, number in counts(more).items():
+    def incr(self: Any, increment: Any) -> None:
+        for name, number in counts(increment).items():
             if name.startswith(_DETAIL):
                 _report(self, name, number)
-        plain.incr(self, more)
+        plain.incr(self, increment)
 
     def copy(self: Any, _memo: object = None) -> Any:
         new = plain.__new__(plain)

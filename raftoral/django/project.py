@@ -1,4 +1,4 @@
-"""What a Django project declares: the setting ``RAFTORAL``, and the `workflows` module of each app."""
+"""Reads a Django project's ``RAFTORAL`` setting and the `workflows` module of each app."""
 
 from __future__ import annotations
 
@@ -21,37 +21,39 @@ from raftoral.replay.effects import Activity, Queue, Workflow
 
 
 def configured() -> dict[str, Any]:
-    """Return the setting ``RAFTORAL`` with lowercase keys; `ImproperlyConfigured` for an unknown one."""
+    """Return the ``RAFTORAL`` setting with lowercase keys. Raises `ImproperlyConfigured` for an unknown key."""
     from raftoral.runtime.node import Node
 
-    given = getattr(settings, "RAFTORAL", {})
-    if not isinstance(given, Mapping):
+    setting = getattr(settings, "RAFTORAL", {})
+    if not isinstance(setting, Mapping):
         raise ImproperlyConfigured(
-            f'RAFTORAL is a dict such as {{"data": BASE_DIR / "data"}}, not {type(given).__name__}'
+            f'RAFTORAL must be a dict such as {{"data": BASE_DIR / "data"}}, not {type(setting).__name__}'
         )
     known = [name for name in inspect.signature(Node).parameters if name != "registry"]
-    options = {str(key).lower(): value for key, value in given.items()}
+    options = {str(key).lower(): value for key, value in setting.items()}
     for key in options.keys() - known:
-        close = "".join(f"; did you mean {each!r}?" for each in get_close_matches(key, known, 1))
-        raise ImproperlyConfigured(f"RAFTORAL has the unknown key {key!r}{close}")
+        suggestion = "".join(
+            f"; did you mean {each!r}?" for each in get_close_matches(key, known, 1)
+        )
+        raise ImproperlyConfigured(f"RAFTORAL has the unknown key {key!r}{suggestion}")
     return options
 
 
 def options() -> dict[str, Any]:
-    """Return the arguments of the project's node: the setting, then the environment, then the file."""
+    """Return the node's arguments. The setting overrides the environment, which overrides the config file."""
     return raftoral.settings(**configured())
 
 
 @functools.cache
 def registry() -> Registry:
-    """Return the workflows, activities, queues and registries in the `workflows` modules of all apps."""
+    """Build a registry from the workflows, activities, queues and registries in all apps' `workflows` modules."""
     if not apps.loading:
         django.setup()  # For `--app raftoral.django:registry`.
     found: dict[int, Any] = {}
     for app in apps.get_app_configs():
         if module_has_submodule(app.module, "workflows"):
             for value in vars(import_module(f"{app.name}.workflows")).values():
-                # By `type`, since `isinstance` would evaluate lazy objects such as `settings`.
+                # Check with `type`, since `isinstance` would evaluate lazy objects such as `settings`.
                 found.update((id(each), each) for each in _members(value))
 
     def of(kind: type) -> list[Any]:
@@ -61,7 +63,7 @@ def registry() -> Registry:
         workflows=of(Workflow),
         activities=of(Activity),
         queues=of(Queue),
-        interceptors=[each for one in of(Registry) for each in one.interceptors],
+        interceptors=[each for other in of(Registry) for each in other.interceptors],
     )
 
 

@@ -1,4 +1,4 @@
-"""Starting a run when the current transaction commits, and recording starts in tests."""
+"""Starts a run when the current transaction commits, and records starts in tests."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ def start_on_commit(
     id: str | None = None,
     using: str | None = None,
 ) -> str:
-    """Start a run once the current transaction of the database ``using`` commits, and return its id.
+    """Start a run when the current transaction on the database ``using`` commits, and return its id.
 
-    ``input`` is that of `Node.start_run`. It is checked and copied now, so a bad one raises inside of the
-    transaction. Outside a transaction the run starts at once. A crash right after the commit loses the start:
-    derive ``id`` from a primary key, so that you can safely repeat it.
+    ``input`` is the same as for `Node.start_run`. It is validated and copied now, so an invalid input raises
+    inside the transaction. Outside a transaction, the run starts immediately. A crash right after the commit
+    loses the start, so derive ``id`` from a primary key to make it safe to repeat.
     """
     start = recording.checked(workflow, input, id)
     if (recorded := recording.current()) is not None:
         _record(recorded, start, using)
         return start.id
-    given = deepcopy(input)
+    input_copy = deepcopy(input)
 
     def start_run() -> None:
         from raftoral.django.nodes import node
 
-        node.start_run(workflow, given, id=start.id)
+        node.start_run(workflow, input_copy, id=start.id)
 
     transaction.on_commit(start_run, using)
     return start.id
@@ -65,9 +65,9 @@ def _record(recorded: Recording, start: Start, using: str | None) -> None:
 
 @contextmanager
 def record_starts() -> Iterator[list[Start]]:
-    """For tests: record the starts of runs in a list, instead of sending them to a node.
+    """Record the starts of runs in a list instead of sending them to a node. For tests.
 
-    It covers `start_on_commit`, `node.start` and `node.start_run`. At the end of the block, starts whose
+    This covers `start_on_commit`, `node.start` and `node.start_run`. At the end of the block, starts whose
     transaction was rolled back are removed.
     """
     recorded = Recording()
@@ -76,5 +76,7 @@ def record_starts() -> Iterator[list[Start]]:
         yield recorded.starts
     finally:
         recording.active.pop()
-        gone = {id(start) for start, is_rolled_back in recorded.rolled_back if is_rolled_back()}
-        recorded.starts[:] = [start for start in recorded.starts if id(start) not in gone]
+        rolled_back = {
+            id(start) for start, is_rolled_back in recorded.rolled_back if is_rolled_back()
+        }
+        recorded.starts[:] = [start for start in recorded.starts if id(start) not in rolled_back]

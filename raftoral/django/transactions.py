@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound="Callable[..., Any]")
 
 TRANSACTIONS_MAX: Final = 16
-"""The default number of transactions that steps have open at once, per process and database."""
+"""The default limit on concurrent transactions of steps, per process and database."""
 
 _slots: dict[str, threading.Semaphore] = {}
 
@@ -36,10 +36,10 @@ def transactional(function: F, /) -> F: ...
 @overload
 def transactional(*, using: str = ...) -> Callable[[F], F]: ...
 def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> Any:
-    """Run a function in an atomic block that commits exactly once for its step; put it below `@activity`.
+    """Run a function in an atomic block that commits exactly once per step. Apply it below `@activity`.
 
-    If the function raises, or its result cannot be stored, the transaction is rolled back. ``using`` names
-    the database. The ORM calls of an ``async def`` function share the transaction too.
+    If the function raises, or its result cannot be stored, the transaction is rolled back. ``using`` names the
+    database. The ORM calls of an ``async def`` function also share the transaction.
     """
     if function is None:
         return functools.partial(transactional, using=using)
@@ -51,8 +51,8 @@ def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> 
         database = _Database(using)
 
         def call(_handle: None) -> Any:
-            # A function that joins another one's transaction gets a savepoint, as with `atomic`.
-            with nullcontext() if database.began else transaction.atomic(using):
+            # A function that joins an outer transaction uses a savepoint, as with `atomic`.
+            with nullcontext() if database.is_outermost else transaction.atomic(using):
                 return body(*args, **kwargs)
 
         return transactions.run_once(database, function, call)
@@ -64,24 +64,24 @@ def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> 
 
 
 def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
-    """Delete old results that no run can need again, and return their number.
+    """Delete old results that no run can need any more, and return their number.
 
-    Rows of runs that are live or can be retried stay, whatever their age.
+    The rows of runs that are live or can be retried are kept, regardless of their age.
     """
     from raftoral.django.nodes import node
 
-    def ask(method: str, run_id: str) -> Any:
+    def call_node(method: str, run_id: str) -> Any:
         return getattr(node, method)(run_id)
 
-    return transactions.purge(_Database(using), ask, older_than)
+    return transactions.purge(_Database(using), call_node, older_than)
 
 
 class _Database:
-    """`transactions.Database`."""
+    """Implements `transactions.Database` with Django's ORM."""
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
-        self.began = False
+        self.is_outermost = False
 
     @property
     def identity(self) -> Hashable:
@@ -94,19 +94,22 @@ class _Database:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        self.began = True
+        self.is_outermost = True
         in_step = attempt_context.get(None) is not None
         with self._slot() if in_step else nullcontext(), transaction.atomic(self._alias):
             yield
 
     def _slot(self) -> threading.Semaphore:
-        """Django opens a connection for each thread, and a burst of runs has more threads than a server allows."""
+        """Return the semaphore that limits concurrent transactions.
+
+        Django opens a connection per thread, so a burst of runs could exceed the database server's connection limit.
+        """
         connection = connections[self._alias]
         default = 1 if connection.vendor == "sqlite" else TRANSACTIONS_MAX
-        most = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
-        if not isinstance(most, int) or most < 1:
-            raise UsageError(f"RAFTORAL_TRANSACTIONS is a whole number from 1 on, not {most!r:.40}")
-        return _slots.setdefault(self._alias, threading.Semaphore(most))
+        limit = connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
+        if not isinstance(limit, int) or limit < 1:
+            raise UsageError(f"RAFTORAL_TRANSACTIONS must be a positive integer, not {limit!r:.40}")
+        return _slots.setdefault(self._alias, threading.Semaphore(limit))
 
     def insert(self, row: Row) -> None:
         results = self._results

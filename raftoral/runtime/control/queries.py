@@ -1,8 +1,8 @@
-"""Answers questions about a run from its committed cells, without running its workflow.
+"""Evaluates queries on a run's committed checkpoints, without running its workflow.
 
-Owns the way of a query: any node takes it, a member of the run's group that has the workflow's code
-answers it, from what it has applied, or behind a read barrier if that is asked for. A query changes
-nothing and leaves no trace.
+Any node accepts a query, and forwards it to a member of the run's group that has the workflow's code. That member
+reads its applied state, after a read barrier if the caller requires consistency. A query changes nothing and is
+not recorded.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Queries:
-    """The queries of one node; all methods belong to the node's loop."""
+    """Handles the queries of one node. All methods must be called on the node's loop."""
 
     def __init__(
         self,
@@ -52,28 +52,30 @@ class Queries:
         routing.serve("run.query", self._serve_query)
 
     async def query(self, run_id: str, name: str, *, consistent: bool) -> Value:
-        """Return what the query ``name`` of a run answers.
+        """Evaluate the query ``name`` on a run, and return its result.
 
-        It is as new as the answering member; with ``consistent`` at least as new as every answer
-        that a caller got before. Raises `UnknownQuery`, `UnknownRun`, or `QueryFailed`.
+        The result is as recent as the responding member's state. With ``consistent``, it is at least as recent as
+        every earlier response to any caller. Raises `UnknownQuery`, `UnknownRun` or `QueryFailed`.
         """
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         return await self._routing.ask_with_code(
             group,
-            lambda: self._answer(group, chosen, name, consistent=consistent),
+            lambda: self._evaluate(group, checked_id, name, consistent=consistent),
             "run.query",
-            [chosen, name, consistent],
+            [checked_id, name, consistent],
         )
 
     async def _serve_query(self, run_id: str, name: str, consistent: bool) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             raise Unavailable(f"group {group} is not on this node")
-        return await self._answer(group, chosen, name, consistent=consistent)
+        return await self._evaluate(group, checked_id, name, consistent=consistent)
 
-    async def _answer(self, group: GroupId, run_id: RunId, name: str, *, consistent: bool) -> Value:
+    async def _evaluate(
+        self, group: GroupId, run_id: RunId, name: str, *, consistent: bool
+    ) -> Value:
         find = self._lookup.find_latest if consistent else self._lookup.find
         run = await find(group, run_id)
         if run.behind == "":
@@ -87,22 +89,22 @@ class Queries:
             cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
         try:
             with self._watchdog:
-                answer = self._loader.answer(definition, name, cells, rules)
+                result = self._loader.answer(definition, name, cells, rules)
         except StepTooLong:
             raise QueryFailed(
                 f"query {name} of {definition} computes for more than {self._watchdog.limit_s:g} s; "
-                "keep what it shows in a cell"
+                "store its result in a checkpoint instead"
             ) from None
         try:
-            pack(answer, floats=True)
+            pack(result, floats=True)
         except (InvalidInput, LimitExceeded) as error:
-            raise QueryFailed(f"the answer of query {name} of {definition}").quoting(
+            raise QueryFailed(f"the result of query {name} of {definition} is invalid").quoting(
                 str(error)
             ) from None
-        return answer
+        return result
 
     def _cells(self, group: GroupId, run_id: RunId) -> dict[str, Value]:
-        """Return the committed cells of a run by path: what the last `CellSet` of each gave it."""
+        """Return a run's committed checkpoints by path, each with the value of its last `CellSet`."""
         cells: dict[str, Value] = {}
         for data in runs.history(self._routing.state(group), run_id):
             if is_kind(data, CellSet):

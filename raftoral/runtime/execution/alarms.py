@@ -1,4 +1,4 @@
-"""When to look at which run again: moments on the group's clock, which may jump."""
+"""Wake-up times for runs, measured on the group's clock."""
 
 from __future__ import annotations
 
@@ -12,77 +12,77 @@ if TYPE_CHECKING:
 
     from raftoral.ids import Millis, RunId
 
-ALARM_S: Final = 1.0
-"""How soon the group's clock is looked at again, at the latest: it may jump."""
+CHECK_INTERVAL_S: Final = 1.0
+"""The maximum interval between two checks of the group's clock, which may jump."""
 
 
-THIN_ABOVE: Final = 100
+COMPACT_ABOVE: Final = 100
 
 
 class Alarms:
-    """The moments at which waits of runs are looked at, and one handle of the loop for the earliest."""
+    """A heap of wake-up times for the waits of runs, with one event loop timer for the earliest."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         now: Callable[[], Millis],
-        ring: Callable[[], None],
-        wanted: Callable[[RunId], bool],
+        on_due: Callable[[], None],
+        is_live: Callable[[RunId], bool],
     ) -> None:
-        """``ring`` is called in the loop when some may be due; it asks for `due`.
+        """``on_due`` is called on the loop when alarms may be due, and should call `due`.
 
-        ``wanted`` says which runs still matter.
+        ``is_live`` returns whether a run's alarms are still needed.
         """
         self._loop = loop
         self._now = now
-        self._ring = ring
-        self._wanted = wanted
+        self._on_due = on_due
+        self._is_live = is_live
         self._heap: list[tuple[Millis, RunId, str]] = []
-        self._thin_above = THIN_ABOVE
+        self._compact_above = COMPACT_ABOVE
         self._handle: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._heap)
 
-    def later(self, run_id: RunId, path: str, at: Millis) -> None:
-        """Come back at ``at`` to what a run waits for at ``path``."""
-        # Runs of one workflow wait at the same paths: one text for a hundred thousand of them.
+    def add(self, run_id: RunId, path: str, at: Millis) -> None:
+        """Set an alarm at time ``at`` for the run's wait at ``path``."""
+        # Runs of one workflow wait at the same paths, so many thousands of alarms can share one string.
         heapq.heappush(self._heap, (at, run_id, sys.intern(path)))
-        if len(self._heap) > self._thin_above:
-            self._thin()
+        if len(self._heap) > self._compact_above:
+            self._compact()
         if self._heap[0][1:] == (run_id, path):
-            self._set()
+            self._schedule()
 
     def due(self) -> Iterator[tuple[RunId, str]]:
-        """Yield the runs and paths whose moment has come, and forget it."""
+        """Remove the alarms that are due, and yield the run and path of each."""
         if self._heap:
             now = self._now()
             while self._heap and self._heap[0][0] <= now:
                 _, run_id, path = heapq.heappop(self._heap)
                 yield run_id, path
-            self._set()
+            self._schedule()
 
-    def _thin(self) -> None:
-        """Keep the earliest moment of each path that still matters: it is looked at again then."""
+    def _compact(self) -> None:
+        """Keep only the earliest alarm for each path of a live run. Its wait is processed again at that time."""
         earliest: dict[tuple[RunId, str], Millis] = {}
         for at, run_id, path in self._heap:
-            if self._wanted(run_id):
+            if self._is_live(run_id):
                 earliest[run_id, path] = min(at, earliest.get((run_id, path), at))
         self._heap = [(at, run_id, path) for (run_id, path), at in earliest.items()]
         heapq.heapify(self._heap)
-        self._thin_above = 2 * len(self._heap) + THIN_ABOVE
+        self._compact_above = 2 * len(self._heap) + COMPACT_ABOVE
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all alarms."""
         self._heap.clear()
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
 
-    def _set(self) -> None:
+    def _schedule(self) -> None:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
         if self._heap:
             delay = max(0, self._heap[0][0] - self._now()) / 1000
-            self._handle = self._loop.call_later(min(delay, ALARM_S), self._ring)
+            self._handle = self._loop.call_later(min(delay, CHECK_INTERVAL_S), self._on_due)

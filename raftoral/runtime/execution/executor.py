@@ -1,10 +1,19 @@
-"""Runs every live run of one execution group on one node.
+"""Runs all live runs of one execution group on one node.
 
-Owns the generators of its group: they are built, fed with committed events, dropped while they wait
-and there are too many of them, and built again by replay. What the owner of a run does is
-`raftoral.runtime.execution.driver`. The rules it keeps: a run resumes from committed bytes only; a
-run is looked at only after all events of the applied state have arrived; no turn of the loop looks
-at runs for much longer than a slice.
+The executor keeps a cache of replays. It feeds them committed events, evicts waiting runs when the cache is full,
+and loads them again from their histories. It delegates to other modules of this package:
+
+- `replayer` runs the workflow code.
+- `driver` performs the owner's actions.
+- `decryption` prepares encrypted runs.
+- `version_changes` moves runs to other code.
+- `evacuation` hands the runs over when this node leaves or stops.
+
+Invariants:
+
+- A run advances only on committed events.
+- A run is processed only after all events of the applied state have been delivered.
+- No loop iteration spends much longer than `SLICE_S` processing runs.
 """
 
 from __future__ import annotations
@@ -12,48 +21,43 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, OrderedDict
-from contextlib import suppress
 from functools import lru_cache, partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.errors import (
-    CodecFailed,
-    InvalidInput,
-    NonDeterminismError,
-    RaftoralError,
-    RunConflict,
     Unavailable,
 )
 from raftoral.ids import NOBODY, Millis, NodeId
 from raftoral.machines import execution, runs
-from raftoral.machines.commands import TakeOver
-from raftoral.machines.placement import home_of
-from raftoral.machines.retry import reuse
-from raftoral.owner.core import Committed, MailArrived, OwnerChanged, Parked, RunOwner, TimeReached
+from raftoral.owner.core import (
+    EVENTS_MAX,
+    Committed,
+    MailArrived,
+    OwnerChanged,
+    Parked,
+    RunOwner,
+    TimeReached,
+)
 from raftoral.replay.history import (
     ActivityEnded,
     CancelRequested,
-    Logged,
-    RunStarted,
     StepSkipped,
     chained,
-    decode,
     is_kind,
     is_log,
-    sealed_in,
 )
-from raftoral.replay.interpreter import Replay, undone_otherwise
-from raftoral.replay.text import visible
-from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral.runtime.base.logs import escape_record
-from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.agenda import Agenda
 from raftoral.runtime.execution.alarms import Alarms
-from raftoral.runtime.execution.driver import CachedRun, Driver
-from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, spots_of
-from raftoral.runtime.execution.vault import EVENTS_MAX, Vault
-from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
+from raftoral.runtime.execution.decryption import Decryptor, wait_until_replayed
+from raftoral.runtime.execution.driver import CachedRun, Driver, PendingSettlement
+from raftoral.runtime.execution.evacuation import Evacuation
+from raftoral.runtime.execution.replayer import Replayer
+from raftoral.runtime.execution.run_logs import log_fields, write_log
+from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, pending_steps_of
+from raftoral.runtime.execution.vault import ENCRYPTED_EVENTS_MAX
+from raftoral.runtime.execution.version_changes import VersionChanges
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -64,46 +68,40 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
-    from raftoral.replay.interpreter import Begin
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.execution.attempts import Attempt, Attempts
     from raftoral.runtime.execution.port import Port
+    from raftoral.runtime.execution.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.executor")
 log.addFilter(escape_record)
 
 SLICE_S: Final = 0.005
-"""How long runs are looked at in one turn of the loop; the one begun last may take longer."""
+"""The time budget for processing runs in one loop iteration. The last run may exceed it."""
 
 YOUNG_S: Final = 5.0
-"""How old a run of another owner is when this node begins to follow it with a generator of its own.
+"""The age at which this node starts replaying a run that another node owns.
 
-Most runs end before, and a younger one has a short history, which a take-over replays at once. Under full load
-runs take longer, and with a second here all nodes did the work of all.
+Most runs finish earlier, and a younger run has a short history that is quick to replay after a takeover. Runs
+take longer under full load, where a value of one second makes every node replay every run.
 """
 
 GENERATORS_MAX: Final = 2_000
-"""How many runs of all groups have a generator on a node; the others are built again when needed."""
+"""The maximum number of cached runs on a node, across all groups. The others are loaded on demand."""
 
-LOOKS_FOR_REST: Final = 64
-"""How many runs are looked at in one turn for whether their generator may be dropped."""
+EVICTION_CHECKS_MAX: Final = 64
+"""The maximum number of runs that are checked for eviction in one loop iteration."""
 
-SLOW_AGAIN_MS: Final = 10_000
-SLOW_AGAIN_MS_MAX: Final = 600_000
-"""How soon a step that computed too long is tried again: at first, and at the latest."""
+SLOW_RETRY_MS: Final = 10_000
+SLOW_RETRY_MS_MAX: Final = 600_000
+"""The initial and maximum delay before retrying a step that computed for too long."""
 
 HEARTBEATS_EVERY_S: Final = 2.0
-"""How often the group gets the heartbeats of the attempts under way."""
-
-LEAVES_PER_TICK: Final = 250
-"""How many runs with a generator a node that is to leave gives away in one tick."""
-
-ASLEEP_PER_TICK: Final = 1_000
-"""How many of the others."""
+"""The interval at which the heartbeats of running attempts are proposed to the group."""
 
 
 class EvictedRun(NamedTuple):
-    """A live run without a generator here."""
+    """The summary that is kept for a live run that is not in the cache."""
 
     owner: NodeId
     waiting_for: str
@@ -111,24 +109,19 @@ class EvictedRun(NamedTuple):
 
 
 @lru_cache(4096)
-def _asleep(
+def _evicted_run(
     owner: NodeId, waiting_for: str = "", spots: tuple[PendingStep, ...] = ()
 ) -> EvictedRun:
-    """Return the record of a run that sleeps: one for all that sleep alike."""
+    """Return an `EvictedRun`, shared between all runs with the same summary."""
     return EvictedRun(owner, waiting_for, spots)
 
 
-def _is_way_out(event: bytes) -> bool:
+def _may_unblock(event: bytes) -> bool:
     return is_kind(event, CancelRequested) or is_kind(event, StepSkipped)
 
 
-def _about(run: Run) -> dict[str, str]:
-    """Return the fields of a log record about a run."""
-    return {"run": run.id, "workflow": run.name}
-
-
 class Executor:
-    """The runs of one group on one node. All methods belong to the node's loop."""
+    """Executes the runs of one group on one node. All methods must be called on the node's loop."""
 
     def __init__(
         self,
@@ -142,186 +135,200 @@ class Executor:
         generators_max: int = GENERATORS_MAX,
     ) -> None:
         self.live: OrderedDict[RunId, CachedRun] = OrderedDict()
-        """Runs with a generator here, or with the reason why there is none; the latest last."""
-        self.asleep: dict[RunId, EvictedRun] = {}
-        """Runs that have no generator here now."""
+        """The cached runs, least recently used first. Each has a replay, or a reason why it has none."""
+        self.evicted: dict[RunId, EvictedRun] = {}
+        """The live runs that are not in the cache."""
         self._node = node
         self._port = port
         self._loader = loader
         self._refusal = loader.refusal
-        self._tally = attempts.tally
-        self._together = attempts.together
-        self._watchdog = watchdog
+        self._counters = attempts.tally
+        self._phases = attempts.together
         self.generators_max = generators_max
         self._loop = asyncio.get_running_loop()
-        self._alarms = Alarms(self._loop, port.now, self._ring, self.is_live)
-        self._around = _Around(port, loader, watchdog, chance)
-        self._driver = Driver(port, loader, attempts, watchdog, self._alarms, self._attempted)
+        self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
+        self._env = _NodeEnvironment(port, loader, watchdog, chance)
         self._agenda = Agenda()
         self._scheduled = False
         self._heartbeats_at = 0.0
-        self._behind: set[RunId] = set()
-        self._cut: dict[RunId, Epoch] = {}
-        """Runs whose attempts ended because they had to be rebuilt, with their epochs then."""
+        self._missing_definition: set[RunId] = set()
+        self._lost_attempts: dict[RunId, Epoch] = {}
+        """Runs whose attempts were abandoned when they were rebuilt, each with its epoch at that time."""
         self._young: dict[RunId, float] = {}
-        """Runs of others that began just now, and when: most of them end before they are needed here."""
+        """Other nodes' new runs, with their start times. Most finish before this node needs to replay them."""
         self._slow: Counter[RunId] = Counter()
-        """How often a step of each run was stopped because it computed too long."""
-        self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
-        self._revisions: dict[str, tuple[Definition | None, Index]] = {}
-        """The newest revision for each meaning that runs have."""
-        self._census: StepCounts | None = None
+        """How often a step of each run was aborted because it computed for too long."""
+        self._refused_elsewhere: set[RunId] = set()
+        """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
+        self._settlements: list[PendingSettlement] = []
+        """The batch that the driver fills during a time slice, and that is flushed at its end."""
+        self._step_counts: StepCounts | None = None
         self._published = False
         self._is_up = False
-        """Whether the last tick found this node up in the group, and nothing was applied since."""
-        self._stops = False
+        """Whether the last tick found this node up in the group, and nothing has been applied since."""
         self._closed = False
+        self._evacuation = Evacuation(node, port, self.live, self._lost_attempts)
+        self._driver = Driver(
+            port,
+            loader,
+            attempts,
+            watchdog,
+            self._alarms,
+            self._on_progress,
+            evacuation=self._evacuation,
+            settlements=self._settlements,
+            refused_elsewhere=self._refused_elsewhere,
+        )
+        self._replayer = Replayer(
+            port, loader, watchdog, self._missing_definition.add, self._retry_slow
+        )
+        self._decryptor = Decryptor(port, self._replayer, self._on_decrypted)
+        self._versions = VersionChanges(node, port, loader, watchdog, self._driver)
 
     # -------------------------------------------------------------- opening and closing
     def load(self) -> None:
-        """Begin again with every live run of the applied state.
+        """Discard the cache and load every live run from the applied state.
 
-        The generators are built in slices, those of runs that this node owns first.
+        Replays are built in time slices, starting with the runs that this node owns.
         """
-        self._drop_all()
-        self._load()
+        self._close_all()
+        self._load_all()
 
-    def _load(self) -> None:
+    def _load_all(self) -> None:
         self._is_up = False
-        self._definitions.clear()
-        self._revisions.clear()
+        self._replayer.clear_definitions()
+        self._versions.clear_revisions()
         for run_id, owner in runs.live_owners(self._port.reader):
             if run_id not in self.live:
-                self.asleep[run_id] = _asleep(owner)
+                self.evicted[run_id] = _evicted_run(owner)
         self._check_published()
-        self._look_at_own()
-        self._agenda.add_backlog(self.asleep)
+        self._schedule_own()
+        self._agenda.add_backlog(self.evicted)
         self._work()
 
     def replaced(self, amended: str = "") -> None:
-        """Begin again after a snapshot, or a change of the application.
+        """Reload the runs after a snapshot was installed or the application changed.
 
-        Attempts continue where the epoch of their run is unchanged, except those of the workflow ``amended``.
+        Attempts continue if their run's epoch is unchanged, except those of the workflow ``amended``.
         """
         kept: list[tuple[CachedRun, Run, list[bytes]]] = []
-        for live in [*self.live.values()]:
-            known = live.core.run
-            if known.owner != self._node or (live.core.idle() and not live.cut):
+        for cached in [*self.live.values()]:
+            previous = cached.core.run
+            if previous.owner != self._node or (cached.core.idle() and not cached.lost_attempt):
                 continue
-            if known.name == amended or (missed := self._missed(live)) is None:
-                self._cut[live.id] = known.epoch
+            if previous.name == amended or (missed := self._missed_events(cached)) is None:
+                self._lost_attempts[cached.id] = previous.epoch
             else:
-                kept.append((self.live.pop(live.id), *missed))
-        self._drop_all(keep_alarms=bool(kept))
-        for live, run, events in kept:
-            self.live[live.id] = live
-            if live.vault is not None:
-                live.vault.backlog.clear()
-            known = live.core.run
-            self._feed(live, Committed(run, known.length, events))
-            live.core.resubmit()
-            if run.fault != known.fault or (not events and run != known):
+                kept.append((self.live.pop(cached.id), *missed))
+        self._close_all(keep_alarms=bool(kept))
+        for cached, run, events in kept:
+            self.live[cached.id] = cached
+            if cached.vault is not None:
+                cached.vault.backlog.clear()
+            previous = cached.core.run
+            self._feed(cached, Committed(run, previous.length, events))
+            cached.core.resubmit()
+            if run.fault != previous.fault or (not events and run != previous):
                 self._parked(run)
-        self._load()
-        self._cut = {run_id: epoch for run_id, epoch in self._cut.items() if self.is_live(run_id)}
+        self._load_all()
+        for run_id in [each for each in self._lost_attempts if not self.is_live(each)]:
+            del self._lost_attempts[run_id]
 
-    def _missed(self, live: CachedRun) -> tuple[Run, list[bytes]] | None:
-        """Return a run as a snapshot has it, and the events that were skipped; None if it has to be rebuilt."""
-        reader, known = self._port.reader, live.core.run
-        run = runs.find(reader, live.id)
-        if run is None or not run.live or live.core.replay is None:
+    def _missed_events(self, cached: CachedRun) -> tuple[Run, list[bytes]] | None:
+        """Return a run's record from a snapshot and the events that it skipped, or None if it must be rebuilt."""
+        reader, previous = self._port.reader, cached.core.run
+        run = runs.find(reader, cached.id)
+        if run is None or not run.live or cached.core.replay is None:
             return None
-        if (run.epoch, run.generation) != (known.epoch, known.generation):
+        if (run.epoch, run.generation) != (previous.epoch, previous.generation):
             return None
-        events = runs.history(reader, live.id, known.length)
-        if chained(known.chain, events) != run.chain:
+        events = runs.history(reader, cached.id, previous.length)
+        if chained(previous.chain, events) != run.chain:
             return None
-        return run, events if run.beside == known.beside else [*events, *runs.beside(reader, run)]
+        if run.beside != previous.beside:
+            events = [*events, *runs.beside(reader, run)]
+        return run, events
 
     def close(self) -> None:
-        """Drop every generator and stop what is under way; what is not settled is run again."""
-        self._closed = self._driver.closed = True
-        self._drop_all()
+        """Close all replays and cancel all attempts. Work that was not settled will run again."""
+        self._closed = True
+        self._driver.close()
+        self._close_all()
 
-    def _drop_all(self, *, keep_alarms: bool = False) -> None:
-        for live in self.live.values():
-            self._drop(live)
+    def _close_all(self, *, keep_alarms: bool = False) -> None:
+        for cached in self.live.values():
+            self._replayer.close(cached)
         self.live.clear()
-        self.asleep.clear()
+        self.evicted.clear()
         self._agenda.clear()
         if not keep_alarms:
             self._alarms.clear()
-        self._behind.clear()
+        self._missing_definition.clear()
         self._slow.clear()
         self._young.clear()
-        self._census = None
+        self._step_counts = None
 
     def is_live(self, run_id: RunId) -> bool:
         """Return whether a run has not ended, as far as this node knows."""
-        return run_id in self.live or run_id in self.asleep
+        return run_id in self.live or run_id in self.evicted
 
     def count(self) -> int:
-        """Return how many runs are live."""
-        return len(self.live) + len(self.asleep)
+        """Return the number of live runs."""
+        return len(self.live) + len(self.evicted)
 
     def owners(self) -> Counter[NodeId]:
-        """Return how many live runs each node owns."""
-        found = Counter(map(attrgetter("owner"), self.asleep.values()))
+        """Return the number of live runs that each node owns."""
+        found = Counter(map(attrgetter("owner"), self.evicted.values()))
         return found + Counter(each.core.run.owner for each in self.live.values())
 
     def census(self) -> StepCounts:
-        """Return the count of this node's runs by step; the caller counts those that are stale."""
-        if self._census is None:
-            self._census = StepCounts()
-            self._census.stale.update(self.live, self.asleep)
-        return self._census
+        """Return the counts of this node's runs by step. The caller must recount the stale runs."""
+        if self._step_counts is None:
+            self._step_counts = StepCounts()
+            self._step_counts.stale.update(self.live, self.evicted)
+        return self._step_counts
 
     def spots(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
-        """Return where a run stands, if that is known here; ``wake`` replays it for that, unless it is young."""
+        """Return a run's pending steps, if known here. ``wake`` loads the run first, unless it is young."""
         if wake and run_id not in self._young:
             self.attempted(run_id)
-        if (live := self.live.get(run_id)) is not None:
-            return spots_of(live.core.replay)
-        asleep = self.asleep.get(run_id)
-        return () if asleep is None else asleep.spots
+        if (cached := self.live.get(run_id)) is not None:
+            return pending_steps_of(cached.core.replay)
+        evicted = self.evicted.get(run_id)
+        return () if evicted is None else evicted.spots
 
     def _owner_of(self, run_id: RunId) -> NodeId:
-        """Return the owner of a run; `NOBODY` if the run is not live."""
-        if (live := self.live.get(run_id)) is not None:
-            return live.core.run.owner
-        asleep = self.asleep.get(run_id)
-        return NOBODY if asleep is None else asleep.owner
+        """Return the owner of a run, or `NOBODY` if the run is not live."""
+        if (cached := self.live.get(run_id)) is not None:
+            return cached.core.run.owner
+        evicted = self.evicted.get(run_id)
+        return NOBODY if evicted is None else evicted.owner
 
     def waiting_for(self, run_id: RunId) -> str:
-        """Return what a run waits for, for people; empty if nothing, or not known here."""
-        if (live := self.live.get(run_id)) is not None:
-            return live.core.waiting_for()
-        asleep = self.asleep.get(run_id)
-        return "" if asleep is None else asleep.waiting_for
+        """Describe what a run is waiting for. Return an empty string if it is not waiting or that is unknown."""
+        if (cached := self.live.get(run_id)) is not None:
+            return cached.core.waiting_for()
+        evicted = self.evicted.get(run_id)
+        return "" if evicted is None else evicted.waiting_for
 
     def attempted(self, run_id: RunId) -> list[tuple[ComputeWait, Millis]]:
         """Return the steps of a run that are being attempted; see `RunOwner.attempted`."""
-        asleep = self.asleep.get(run_id)
-        if asleep is not None and not asleep.waiting_for:
-            self._awaken(run_id)  # It did not rest when it was last seen here, if ever.
+        evicted = self.evicted.get(run_id)
+        if evicted is not None and not evicted.waiting_for:
+            # It was not waiting when it was evicted, or it was never loaded.
+            self._load_run(run_id)
             if len(self.live) > self.generators_max:
                 self._work_soon()
-        live = self.live.get(run_id)
-        return [] if live is None else live.core.attempted()
+        cached = self.live.get(run_id)
+        return [] if cached is None else cached.core.attempted()
 
     async def decrypted(self, run_id: RunId) -> None:
-        """Wait until an encrypted run is replayed here, so that it can be shown; a fifth of a second at most."""
+        """Wait up to 0.2 s for an encrypted run to be replayed on this node, so that it can be shown."""
         self.attempted(run_id)
-        for _ in range(40):
-            live = self.live.get(run_id)
-            if live is None or live.vault is None or self.problem(run_id):
-                return
-            if live.core.replay is not None and not live.vault.backlog:
-                return
-            await asyncio.sleep(0.005)
+        await wait_until_replayed(run_id, self.live, self.problem)
 
     def queue_of(self, wait: ComputeWait) -> str:
-        """Return the queue in which a step waits that has never begun; empty if it waits in none."""
+        """Return the queue of a step that has never started, or an empty string if it is not queued."""
         place = self._loader.place_of(wait.effect)
         return "" if place is None or wait.begun is not None else place.queue
 
@@ -330,194 +337,56 @@ class Executor:
         return self._port.now()
 
     def problem(self, run_id: RunId) -> str:
-        """Return why this node cannot follow a run; empty if it can."""
-        live = self.live.get(run_id)
-        if live is not None and live.vault is not None:
-            return live.vault.problem or live.core.stuck or live.core.bug()
-        return "" if live is None else live.core.stuck
+        """Return why this node cannot replay a run, or an empty string if it can."""
+        cached = self.live.get(run_id)
+        if cached is not None and cached.vault is not None:
+            return cached.vault.problem or cached.core.stuck or cached.core.bug()
+        return "" if cached is None else cached.core.stuck
 
-    # -------------------------------------------------------------- generators
-    def _awaken(self, run_id: RunId) -> CachedRun:
-        """Build the generator of a run that is asleep, from its stored history."""
+    # -------------------------------------------------------------- the cache
+    def _load_run(self, run_id: RunId) -> CachedRun:
+        """Load an evicted run into the cache by replaying its stored history."""
         run = runs.find(self._port.reader, run_id)
         assert run is not None, "an index names a run that is not there"
-        del self.asleep[run_id]
+        del self.evicted[run_id]
+        events_max = ENCRYPTED_EVENTS_MAX if run.encrypted else EVENTS_MAX
+        core = RunOwner(self._node, run, self._env, events_max=events_max, refusal=self._refusal)
+        cached = self.live[run_id] = CachedRun(run_id, core)
         if run.encrypted:
-            return self._awaken_encrypted(run)
-        live = self.live[run_id] = CachedRun(
-            run_id, RunOwner(self._node, run, self._around, refusal=self._refusal)
-        )
-        self._build(live)
-        return live
+            self._decryptor.load(cached)
+        else:
+            self._replayer.build(cached)
+        return cached
 
-    def _awaken_encrypted(self, run: Run) -> CachedRun:
-        core = RunOwner(self._node, run, self._around, events_max=EVENTS_MAX, refusal=self._refusal)
-        live = self.live[run.id] = CachedRun(run.id, core)
-        try:
-            sealer = self._port.sealer()
-        except CodecFailed as error:
-            core.stuck = str(error)
-            return live
-        core.opened = live.vault = Vault(sealer, run, partial(self._opened, run.id))
-        self._build(live)
-        return live
-
-    def _opened(self, run_id: RunId) -> None:
+    def _on_decrypted(self, run_id: RunId) -> None:
         self._agenda.add(run_id)
         self._work_soon()
 
-    def _is_open(self, live: CachedRun, vault: Vault) -> bool:
-        """Feed an encrypted run what is open; return whether that is all that its owner may read."""
-        core, reader = live.core, self._port.reader
-        if core.replay is None and not (core.stuck or core.slow) and vault.has(()):
-            self._build(live)
-        if core.replay is None and live.definition is not None:
-            vault.has(runs.live_history(reader, live.id))  # Other code may be compared with it.
-        if vault.backlog and not self._feed_backlog(live, vault):
-            return False
-        sealed = []
-        for wait in () if core.replay is None else core.replay.waits.values():
-            if isinstance(wait, (SignalWait, UpdateWait)):
-                oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
-                mail = oldest(reader, live.id, wait.effect.name)
-                if mail and (payload := sealed_in(mail[1])):
-                    sealed.append(payload)
-        return vault.has(sealed)
+    def _retry_slow(self, cached: CachedRun) -> None:
+        """Schedule a retry of an aborted step, with backoff. The node may only have been busy."""
+        self._slow[cached.id] += 1
+        delay = min(SLOW_RETRY_MS * 2 ** (self._slow[cached.id] - 1), SLOW_RETRY_MS_MAX)
+        self._alarms.add(cached.id, "", Millis(self._port.now() + delay))
 
-    def _feed_backlog(self, live: CachedRun, vault: Vault) -> bool:
-        """Give an encrypted run what has happened to it; False if not all of that is open yet."""
-        core = live.core
-        if not vault.has(
-            data for each in vault.backlog if isinstance(each, Committed) for data in each.events
-        ):
-            return False
-        backlog, fed = [*vault.backlog], list[bytes]()
-        vault.backlog.clear()
-        for each in backlog:
-            if isinstance(each, Committed):
-                fed += each.events
-                plain = Committed(each.run, each.base, [*map(vault.event, each.events)])
-                self._follow(live, partial(core.step, plain))
-            else:
-                core.step(each)
-        vault.fed(fed)
-        return True
-
-    def _history(self, live: CachedRun) -> list[bytes]:
-        """Return the plain events of a run; `Unavailable` until those of an encrypted one are open."""
-        reader, run, vault = self._port.reader, live.core.run, live.vault
-        events = runs.live_history(reader, live.id)
-        if not run.encrypted:
-            return events
-        if vault is None or not vault.has(events):
-            raise Unavailable(f"run {live.id} is not decrypted yet; try again")
-        return [*map(vault.event, events)]
-
-    def _build(self, live: CachedRun) -> None:
-        core = live.core
-        try:
-            found = self._definition(core.run)
-            if found is None:
-                self._behind.add(live.id)
-                return
-            live.definition, core.missing, begin = found
-            if live.vault is not None:
-                reader, run = self._port.reader, core.run
-                more = (*runs.beside(reader, run), *reuse.events_of(reader, run))
-                if not live.vault.has((*runs.live_history(reader, live.id), *more)):
-                    return
-            events = self._history(live)
-            replay = Replay(live.id, begin, known=events)
-        except RaftoralError as error:
-            core.stuck = str(error)
-            return
-        except BaseException as error:
-            core.stuck = replay_errors.raised(live.id, error)
-            return
-        self._follow(live, lambda: core.begin(replay, events))
-
-    def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
-        """Return the definition of a run, what this node misses for it, and how its code begins."""
-        key = (run.name, run.version, run.meaning_hash)
-        found = self._definitions.get(key)
-        if found is None:
-            definition = self._port.definition(run)
-            if definition is None:
-                return None
-            missing = self._loader.missing(definition)
-            found = definition, missing, self._loader.start(definition)
-            self._definitions[key] = found
-        return found
-
-    def _follow(self, live: CachedRun, replay: Callable[[], None]) -> None:
-        """Have the code of a run go on; if it cannot follow, the run is stuck here."""
-        core = live.core
-        try:
-            with self._watchdog:
-                replay()
-        except StepTooLong as error:
-            core.slow = (
-                f"a step computes for more than {self._watchdog.limit_s:g} s at "
-                f"{replay_errors.last_line(error)}; a workflow only decides, so move the work into an activity"
-            )
-            self._drop(live)
-            self._try_later(live)
-        except NonDeterminismError as error:
-            core.stuck = self._departure(live, error)
-        except RaftoralError as error:
-            core.stuck = str(error)
-        except BaseException as error:
-            # One run must not stop the others: even a KeyboardInterrupt here is the workflow's own.
-            core.stuck = replay_errors.raised(live.id, error)
-        if core.stuck:
-            log.error("run %s stops on this node: %s", live.id, core.stuck, extra=_about(core.run))
-            self._drop(live)
-
-    def _try_later(self, live: CachedRun) -> None:
-        """Have a step that was stopped tried again: the node may only have been busy."""
-        self._slow[live.id] += 1
-        pause = min(SLOW_AGAIN_MS * 2 ** (self._slow[live.id] - 1), SLOW_AGAIN_MS_MAX)
-        self._alarms.later(live.id, "", Millis(self._port.now() + pause))
-
-    def _departure(self, live: CachedRun, error: NonDeterminismError) -> str:
-        found = self._definition(live.core.run)
-        assert found is not None, "a run without a definition has no replay"
-        try:
-            events = self._history(live)
-        except Unavailable:
-            return str(error)
-        return replay_errors.departure(error, found[2], events, self._watchdog)
-
-    def _drop(self, live: CachedRun) -> None:
-        """Close a run's generator; its `finally` blocks are code of the workflow too."""
-        try:
-            with self._watchdog:
-                live.close()
-        except StepTooLong:
-            limit = self._watchdog.limit_s
-            log.exception("run %s: a `finally` block takes over %g s", live.id, limit)
-        except BaseException:
-            log.exception("run %s: a `finally` block failed", live.id)
-
-    def _put_to_sleep(self) -> None:
-        """Drop the generators of runs that wait, those of least recent use, if there are too many."""
+    def _evict(self) -> None:
+        """Evict waiting runs, least recently used first, while the cache is over its limit."""
         surplus = len(self.live) - self.generators_max
-        for _ in range(min(2 * surplus, LOOKS_FOR_REST)):
-            run_id, live = next(iter(self.live.items()))
-            if live.core.resting() and surplus > 0 and not (live.vault and live.vault.busy):
-                core = live.core
-                self.asleep[run_id] = _asleep(
-                    core.run.owner, core.waiting_for(), spots_of(core.replay)
+        for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
+            run_id, cached = next(iter(self.live.items()))
+            core, vault = cached.core, cached.vault
+            if core.is_evictable() and surplus > 0 and not (vault and vault.busy):
+                self.evicted[run_id] = _evicted_run(
+                    core.run.owner, core.waiting_for(), pending_steps_of(core.replay)
                 )
                 del self.live[run_id]
-                self._drop(live)
+                self._replayer.close(cached)
                 surplus -= 1
             else:
                 self.live.move_to_end(run_id)
 
     # -------------------------------------------------------------- committed events
     def applied(self, events: Sequence[execution.Event]) -> None:
-        """Take the events that the group's machine has just applied, in order and without a gap."""
+        """Process the events that the group's state machine has just applied, in order and without gaps."""
         self._is_up = False
         for event in events:
             match event:
@@ -525,17 +394,15 @@ class Executor:
                     self._settled(event.run, event.base, event.events)
                 case execution.RunCreated(run):
                     if run.id not in self.live:
-                        self.asleep[run.id] = _asleep(run.owner)
+                        self.evicted[run.id] = _evicted_run(run.owner)
                         self._agenda.add(run.id)
                         if run.owner != self._node:
                             self._young[run.id] = self._loop.time()
                         else:
-                            self._tally.started[run.name] += 1
+                            self._counters.started[run.name] += 1
                 case execution.OwnerChanged(run, lost):
-                    self._tally.taken_over += run.owner == self._node and lost not in (
-                        NOBODY,
-                        self._node,
-                    )
+                    is_takeover = lost not in (NOBODY, self._node)
+                    self._counters.taken_over += is_takeover and run.owner == self._node
                     self._owner_changed(run, lost)
                 case execution.Parked(run):
                     self._parked(run)
@@ -544,42 +411,42 @@ class Executor:
                 case execution.Regenerated(run):
                     self._regenerated(run)
                     if not run.owner:
-                        self._driver.adopt(run, self._node)  # It has other code now.
+                        self._driver.adopt(run, self._node)  # Its code has changed.
                 case execution.Warned(run_id, text):
                     if self._owner_of(run_id) == self._node:
                         log.warning("run %s: %s", run_id, text, extra={"run": run_id})
                 case execution.Forgotten() | execution.Answered():
-                    pass  # The subscriptions wake those that wait for it.
+                    pass  # The subscriptions wake the callers that wait for these.
                 case execution.OutboxGrew() | execution.ScheduleChanged():
-                    pass  # The leader's business.
+                    pass  # Handled by the leader.
                 case execution.Permitted() | execution.QueuesUsed():
-                    pass  # The permits of the node take them; what they are for may be elsewhere.
+                    pass  # Handled by the node's permits: the call may belong to another group.
                 case execution.Rewritten():
                     pass  # The engine calls `replaced` instead.
                 case execution.Unreadable():
-                    pass  # Its group has stopped the node before this.
+                    pass  # The group has already stopped the node.
                 case _:
                     assert_never(event)
         if not self._published:
             self._check_published()
         if self._agenda or len(self.live) > self.generators_max:
-            self._together.do(self._work)
+            self._phases.do(self._work)
 
     def _check_published(self) -> None:
-        """Let all runs go on once the group knows of this start of the node.
+        """Start acting on runs once the group has applied this node's current start.
 
-        Its log holds every earlier take-over before that, so by then the node knows which runs are
-        still its own. What it stored before its stop does not say so.
+        All earlier takeovers precede that entry in the log, so only then is it certain which runs the node still
+        owns. The state that it stored before stopping may be outdated.
         """
         if not self._published and self._port.published():
             self._published = True
-            self._driver.leaves |= self._node not in runs.members_up(self._port.reader)
-            self._look_at_own()
+            self._evacuation.on_published()
+            self._schedule_own()
 
-    def _look_at_own(self) -> None:
-        for live in self.live.values():
-            live.core.look_at_all()
-        own = [run_id for run_id, each in self.asleep.items() if each.owner == self._node]
+    def _schedule_own(self) -> None:
+        for cached in self.live.values():
+            cached.core.mark_all()
+        own = [run_id for run_id, each in self.evicted.items() if each.owner == self._node]
         self._agenda.add_backlog((*self.live, *own))
 
     def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
@@ -587,121 +454,109 @@ class Executor:
         if is_own:
             for data in events:
                 if is_kind(data, ActivityEnded):
-                    self._tally.steps[run.name] += 1
-                    self._driver.passed_on.discard(run.id)
+                    self._counters.steps[run.name] += 1
+                    self._refused_elsewhere.discard(run.id)
                 elif is_log(data):
-                    self._write_log(run, data)
+                    write_log(run, self.live.get(run.id), data)
             if not is_live:
-                self._tally.ended[run.name, run.status] += 1
-        elif is_live and not run.owner and any(map(_is_way_out, events)):
-            self._driver.adopt(run, self._node)  # It may not need the step that it is parked for.
-        live = self.live.get(run.id)
+                self._counters.ended[run.name, run.status] += 1
+        elif is_live and not run.owner and any(map(_may_unblock, events)):
+            # It may no longer need the step that it is parked on.
+            self._driver.adopt(run, self._node)
+        cached = self.live.get(run.id)
         if not is_live:
-            self._driver.passed_on.discard(run.id)
+            self._refused_elsewhere.discard(run.id)
             self._slow.pop(run.id, None)
             self._young.pop(run.id, None)
-            self._cut.pop(run.id, None)
-            if self._census is not None:
-                self._census.drop(run.id)
+            self._lost_attempts.pop(run.id, None)
+            if self._step_counts is not None:
+                self._step_counts.drop(run.id)
             self.live.pop(run.id, None)
-            self.asleep.pop(run.id, None)
-            if live is not None:
-                self._drop(live)
+            self.evicted.pop(run.id, None)
+            if cached is not None:
+                self._replayer.close(cached)
             return
-        if live is not None or is_own or run.id not in self._young or self._census is not None:
+        is_followed = cached is not None or is_own or run.id not in self._young
+        if is_followed or self._step_counts is not None:
             self._agenda.add(run.id)
-        if live is not None:
-            self._feed(live, Committed(run, base, events))
-        elif run.id in self.asleep:
-            self.asleep[run.id] = _asleep(run.owner)  # It waits for something else now.
+        if cached is not None:
+            self._feed(cached, Committed(run, base, events))
+        elif run.id in self.evicted:
+            self.evicted[run.id] = _evicted_run(run.owner)  # Its summary is outdated.
 
-    def _feed(self, live: CachedRun, committed: Committed) -> None:
-        vault = live.vault
-        if vault is not None and live.core.replay is not None:
+    def _feed(self, cached: CachedRun, committed: Committed) -> None:
+        vault = cached.vault
+        if vault is not None and cached.core.replay is not None:
             if (plain := vault.just_sealed(committed.events)) is None:
                 vault.backlog.append(committed)
                 return
             committed.events = plain
-        self._follow(live, partial(live.core.step, committed))
+        self._replayer.run_guarded(cached, partial(cached.core.step, committed))
 
     def _regenerated(self, run: Run) -> None:
-        """Replay a run again: what this node knows of it belongs to another history."""
+        """Evict a run and schedule it for loading, because its cached state belongs to another history."""
         old = self.live.pop(run.id, None)
         if old is not None:
-            self._drop(old)
-            known = old.core.run
-            if old.cut and (known.epoch, known.generation) == (run.epoch, run.generation):
-                self._cut[run.id] = run.epoch
-        self.asleep[run.id] = _asleep(run.owner)
+            self._replayer.close(old)
+            previous = old.core.run
+            is_same = (previous.epoch, previous.generation) == (run.epoch, run.generation)
+            if old.lost_attempt and is_same:
+                self._lost_attempts[run.id] = run.epoch
+        self.evicted[run.id] = _evicted_run(run.owner)
         self._agenda.add(run.id)
 
     def _owner_changed(self, run: Run, lost: NodeId) -> None:
         self._agenda.add_backlog((run.id,))
         if run.owner == self._node and run.refused:
-            self._driver.passed_on.add(run.id)
+            self._refused_elsewhere.add(run.id)
         else:
-            self._driver.passed_on.discard(run.id)
+            self._refused_elsewhere.discard(run.id)
         if not run.owner:
-            log.warning("run %s is parked: %s", run.id, run.reason, extra=_about(run))
-        if (asleep := self.asleep.get(run.id)) is not None:
-            self.asleep[run.id] = _asleep(run.owner, asleep.waiting_for, asleep.spots)
-        live = self.live.get(run.id)
-        if live is None or run.epoch <= live.core.run.epoch:
+            log.warning("run %s is parked: %s", run.id, run.reason, extra=log_fields(run))
+        if (evicted := self.evicted.get(run.id)) is not None:
+            self.evicted[run.id] = _evicted_run(run.owner, evicted.waiting_for, evicted.spots)
+        cached = self.live.get(run.id)
+        if cached is None or run.epoch <= cached.core.run.epoch:
             return
-        lags = live.vault is not None and live.vault.backlog
-        if lags or live.core.slow or (lost == self._node and live.core.replay is not None):
-            # Another node owns the run now: start over from what is settled, once all
-            # events of this batch were seen.
+        lags = cached.vault is not None and cached.vault.backlog
+        if lags or cached.core.slow or (lost == self._node and cached.core.replay is not None):
+            # Another node owns the run now. Rebuild it from the committed history after all events of this batch
+            # have been processed.
             self._regenerated(run)
             return
-        live.give_up_attempts()
-        live.cut = False  # The group has counted that.
-        live.core.step(OwnerChanged(run))
+        cached.abandon_attempts()
+        cached.lost_attempt = False  # The group has counted the lost attempt.
+        cached.core.step(OwnerChanged(run))
 
     def _parked(self, run: Run) -> None:
-        """The group knows that a run cannot go on with its code, or that it is to be tried again."""
+        """Handle a run that the group has parked for a bug in its code, or has released for another try."""
         self._agenda.add(run.id)
-        live = self.live.get(run.id)
-        if live is None:
+        cached = self.live.get(run.id)
+        if cached is None:
             return
-        if live.core.bug() and not run.fault:
+        if cached.core.bug() and not run.fault:
             self._regenerated(run)
-        elif live.vault is not None and live.vault.backlog:
-            live.vault.backlog.append(Parked(run))
+        elif cached.vault is not None and cached.vault.backlog:
+            cached.vault.backlog.append(Parked(run))
         else:
-            live.core.step(Parked(run))
+            cached.core.step(Parked(run))
 
     def _signalled(self, run_id: RunId, name: str) -> None:
         self._agenda.add(run_id)
-        live = self.live.get(run_id)
-        if live is not None:
-            live.core.step(MailArrived(name))
+        cached = self.live.get(run_id)
+        if cached is not None:
+            cached.core.step(MailArrived(name))
 
-    def _write_log(self, run: Run, data: bytes) -> None:
-        """Log a line of a run as its code's own: with the file and line of the `Log`."""
-        line, live = decode(data), self.live.get(run.id)
-        assert isinstance(line, Logged)
-        replay = None if live is None else live.core.replay
-        place = None if replay is None else replay.logged_at.pop(line.path, None)
-        if log.isEnabledFor(logging.INFO):
-            file, number = place or (run.name, 0)
-            args = run.id, "encrypted" if run.encrypted else visible(line.text)
-            extra = {**_about(run), "step": line.path}
-            record = log.makeRecord(
-                log.name, logging.INFO, file, number, "run %s: %s", args, None, run.name, extra
-            )
-            log.handle(record)
-
-    # -------------------------------------------------------------- looking at runs
+    # -------------------------------------------------------------- processing runs
     def _work(self) -> None:
-        """Look at the runs that something happened to, for a slice; then settle for all of them."""
+        """Process runs from the agenda for one time slice, then propose their settlements together."""
         if self._closed:
             return
         clock, agenda = self._loop.time, self._agenda
         until = clock() + SLICE_S
         while (run_id := agenda.next()) is not None:
             try:
-                self._look_at(run_id)
+                self._process(run_id)
             except Exception as error:
                 if run_id not in self.live:
                     raise
@@ -709,156 +564,115 @@ class Executor:
             if clock() > until and agenda:
                 self._work_soon()
                 break
-        if self._driver.settlements:
-            self._together.do(self._driver.flush)
+        if self._settlements:
+            self._phases.do(self._driver.flush)
         if len(self.live) > self.generators_max:
-            self._put_to_sleep()
+            self._evict()
 
     def _work_soon(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._scheduled_work)
 
-    def _turn(self) -> None:
+    def _scheduled_work(self) -> None:
         self._scheduled = False
         self._work()
 
-    def _look_at(self, run_id: RunId) -> None:
-        if self._census is not None and self.is_live(run_id):
-            self._census.stale.add(run_id)
-        live = self.live.get(run_id)
-        if live is None:
-            asleep = self.asleep.get(run_id)
+    def _process(self, run_id: RunId) -> None:
+        if self._step_counts is not None and self.is_live(run_id):
+            self._step_counts.stale.add(run_id)
+        cached = self.live.get(run_id)
+        if cached is None:
+            evicted = self.evicted.get(run_id)
             full = len(self.live) >= self.generators_max
-            acts = self._published and asleep is not None and asleep.owner == self._node
-            if asleep is None or ((full or run_id in self._young) and not acts):
+            acts = self._published and evicted is not None and evicted.owner == self._node
+            if evicted is None or ((full or run_id in self._young) and not acts):
                 return
-            live = self._awaken(run_id)
+            cached = self._load_run(run_id)
         else:
             self.live.move_to_end(run_id)
-        if live.vault is not None and not self._is_open(live, live.vault):
+        if cached.vault is not None and not self._decryptor.catch_up(cached, cached.vault):
             return
-        if self._cut.get(run_id) == live.core.run.epoch:
-            # Only a new epoch gives the next attempt a number of its own.
-            live.cut = True
-            if not live.core.leaving:
-                self._driver.hand_over(live, self._node, "it had to be rebuilt", planned=True)
+        if self._lost_attempts.get(run_id) == cached.core.run.epoch:
+            # Only a new epoch gives the next attempt a new number.
+            cached.lost_attempt = True
+            if not cached.core.leaving:
+                self._driver.hand_over(cached, self._node, "it had to be rebuilt", planned=True)
         elif (
-            self._published and not self._chooses_version(live) and not self._takes_correction(live)
+            self._published
+            and not self._versions.move_to_newest(cached)
+            and not self._versions.move_to_amendment(cached)
         ):
-            self._driver.act(live)
-
-    def _chooses_version(self, live: CachedRun) -> bool:
-        """Let a run that asked for it begin anew with the version that new runs take, if that fits it."""
-        run = live.core.run
-        if not run.newest or run.owner != self._node or live.definition is None:
-            return False
-        if live.core.idle():
-            newest, index = self._port.newest(run)
-            if (
-                newest is None
-                or self._loader.missing(newest)
-                or (newest != live.definition and self._unfit(live, newest, other_undo=True))
-            ):
-                newest = live.definition
-            # What does not come through is tried again, at the latest by the next owner.
-            self._driver.migrate(live, newest, index).add_done_callback(lambda f: f.exception())
-        return True
+            self._driver.act(cached)
 
     def amended(self) -> None:
-        """Compare the runs of this node with the corrected code of their versions."""
-        self._revisions.clear()
-        self._look_at_own()
+        """Check this node's runs against the amended code of their versions."""
+        self._versions.clear_revisions()
+        self._schedule_own()
         self._work_soon()
 
-    def _takes_correction(self, live: CachedRun) -> bool:
-        """Move a run to the newest revision of its version, as soon as it is idle and if it fits."""
-        run, own = live.core.run, live.definition
-        if run.owner != self._node or own is None:
-            return False
-        if own.meaning_hash not in self._revisions:
-            self._revisions[own.meaning_hash] = self._port.last_revision(run)
-        new, index = self._revisions[own.meaning_hash]
-        if (
-            new is None
-            or new.meaning_hash in (own.meaning_hash, live.unfit)
-            or not live.core.idle()
-        ):
-            return False
-        if why := self._loader.missing(new) or self._unfit(live, new, other_undo=True):
-            log.warning(
-                "run %s stays on the code that %s had before: %s",
-                run.id,
-                new,
-                why,
-                extra=_about(run),
-            )
-            live.unfit = new.meaning_hash
-            return False
-        self._driver.migrate(live, new, index).add_done_callback(lambda f: f.exception())
-        return True
-
-    def _attempted(self, run_ids: list[RunId]) -> None:
-        """Go on with runs after attempts of them have ended."""
+    def _on_progress(self, run_ids: list[RunId]) -> None:
+        """Schedule runs whose attempts have made progress or ended."""
         for run_id in run_ids:
             self._agenda.add(run_id)
-        self._together.do(self._work)
+        self._phases.do(self._work)
 
-    # -------------------------------------------------------------- time
-    def _ring(self) -> None:
+    # -------------------------------------------------------------- timers and ticks
+    def _fire_alarms(self) -> None:
         for run_id, path in self._alarms.due():
             self._agenda.add(run_id)
-            if (live := self.live.get(run_id)) is None:
+            if (cached := self.live.get(run_id)) is None:
                 continue
-            if live.core.slow:
-                self._regenerated(live.core.run)
+            if cached.core.slow:
+                self._regenerated(cached.core.run)
             else:
-                live.core.step(TimeReached(path))
+                cached.core.step(TimeReached(path))
         self._work()
 
     def tick(self, *, leaves_cluster: bool = False) -> None:
-        """Do what waits for no event: timers, runs whose definition was missing, young runs."""
-        self._driver.has_deadline = self._stops or leaves_cluster
-        if self._is_up and not (self.live or self.asleep or self._stops):
+        """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
+        evacuation = self._evacuation
+        if self._is_up and not (self.live or self.evicted or evacuation.stops):
             return
+        evacuation.update_deadline(leaves_cluster=leaves_cluster)
         self.catalog_changed()
-        self._check_published()
-        self._grow_up()
-        self._note_heartbeats()
-        self._ring()
-        for run_id in [*self._driver.to_adopt]:
-            self._driver.adopt(self._driver.to_adopt.pop(run_id), self._node)
-        if self._published:
-            self._send_away_if_it_leaves(runs.members_up(self._port.reader))
-            self._is_up = not self._driver.leaves
-        if self._driver.leaves and self._driver.has_deadline:
-            for live in self.live.values():
-                self._driver.end_what_rests(live)
+        if not self._published:
+            self._check_published()
+        if self._young:
+            self._follow_old_runs()
+        self._report_heartbeats()
+        self._fire_alarms()
+        self._driver.retry_adoptions(self._node)
+        if evacuation.tick(self._driver, published=self._published):
+            # This node was marked down only briefly, and started nothing in that time.
+            self._schedule_own()
+            self._work()
+        self._is_up = self._published and not evacuation.leaves
 
-    def _grow_up(self) -> None:
-        """Follow the runs of others that have gone on for a while, so that a take-over finds them ready."""
-        before = self._loop.time() - YOUNG_S
-        while self._young and next(iter(self._young.values())) <= before:
+    def _follow_old_runs(self) -> None:
+        """Load other nodes' runs that are older than `YOUNG_S`, so that they are ready for a takeover."""
+        cutoff = self._loop.time() - YOUNG_S
+        while self._young and next(iter(self._young.values())) <= cutoff:
             run_id = next(iter(self._young))
             del self._young[run_id]
             self._agenda.add_backlog((run_id,))
 
-    def _note_heartbeats(self) -> None:
-        """Have the group know how far attempts are, so that the next owner does not begin again."""
+    def _report_heartbeats(self) -> None:
+        """Propose the progress of running attempts, so that the next owner does not have to start over."""
         if self._loop.time() < self._heartbeats_at:
             return
         self._heartbeats_at = self._loop.time() + HEARTBEATS_EVERY_S
-        for run_id, live in self.live.items():
-            if live.attempts and self._driver.note_heartbeats(live):
+        for run_id, cached in self.live.items():
+            if cached.attempts and self._driver.report_heartbeats(cached):
                 self._agenda.add(run_id)
 
     def catalog_changed(self) -> None:
-        """Look again for the definitions that were missing."""
-        for run_id in list(self._behind):
-            self._behind.discard(run_id)
-            live = self.live.get(run_id)
-            if live is not None and live.core.replay is None:
-                self._build(live)
+        """Retry the runs whose definitions were missing."""
+        for run_id in list(self._missing_definition):
+            self._missing_definition.discard(run_id)
+            cached = self.live.get(run_id)
+            if cached is not None and cached.core.replay is None:
+                self._replayer.build(cached)
                 self._agenda.add(run_id)
         if self._agenda:
             self._work_soon()
@@ -866,105 +680,36 @@ class Executor:
     def migrate(
         self, run_id: RunId, definition: Definition, index: Index, *, other_undo: bool
     ) -> Future[None]:
-        """Let a run that this node owns, or none does, go on with another version that repeats its history.
+        """Move a run to another version that can replay its history. This node must own it, unless none does.
 
-        ``index`` is the one of group 0 that knew the definition, and ``other_undo`` accepts that completed
-        steps would be undone in another way. Raises `RunConflict` if the code does not
-        fit, and `Unavailable` while something of the run is under way.
+        ``index`` is the index of group 0 at which the definition was found. ``other_undo`` allows the
+        compensations of completed steps to differ. Raises `RunConflict` if the code is incompatible, and
+        `Unavailable` while the run has work in flight.
         """
         if not self.is_live(run_id):
-            raise Unavailable(f"run {run_id} has just ended, or has not begun here; try again")
-        live = self.live.get(run_id) or self._awaken(run_id)
-        run = live.core.run
-        if missing := self._loader.missing(definition):
-            raise RunConflict(f"run {run_id} stays on version {run.version}: {missing}").quoting("")
-        lags = live.vault is not None and (
-            live.vault.busy or not (live.core.replay or live.core.stuck or live.core.slow)
-        )
-        is_free = not run.owner or (run.owner == self._node and live.core.idle())
-        if lags or not self._published or not is_free:
             raise Unavailable(
-                f"run {run_id} stays on version {run.version}: a step of it is under way; try again"
+                f"run {run_id} has just ended, or has not started on this node; try again"
             )
-        unfit = self._unfit(live, definition, other_undo=other_undo)
-        if unfit:
-            raise RunConflict(f"run {run_id} does not fit {definition}").quoting(unfit)
-        return self._driver.migrate(live, definition, index)
-
-    def _unfit(self, live: CachedRun, definition: Definition, *, other_undo: bool) -> str:
-        """Return why a run cannot go on with a definition; empty if it can."""
-        events, begin = self._history(live), self._loader.start(definition)
-        replay = Replay(live.id, begin, known=events)
-        try:
-            started = decode(events[0])
-            assert isinstance(started, RunStarted), "it is the first event of each history"
-            self._loader.check_started(definition, started)
-            with self._watchdog:
-                replay.feed_all(events)
-            if live.core.replay is not None and not other_undo:
-                return undone_otherwise(live.core.replay, replay)
-        except NonDeterminismError as error:
-            return replay_errors.in_short(error, begin, events, self._watchdog)
-        except InvalidInput as error:
-            return str(error)
-        except BaseException as error:
-            return replay_errors.raised(live.id, error)
-        finally:
-            with suppress(BaseException), self._watchdog:
-                replay.close()
-        return ""
+        cached = self.live.get(run_id) or self._load_run(run_id)
+        return self._versions.migrate(
+            cached, definition, index, other_undo=other_undo, published=self._published
+        )
 
     def stop(self) -> None:
-        """Begin no attempts from now on; what this node owns goes to others once it is marked as down."""
-        self._stops = self._driver.leaves = self._driver.has_deadline = True
+        """Stop starting attempts. This node's runs are handed over once the group marks it as down."""
+        self._evacuation.stop()
 
     def under_way(self) -> list[Attempt]:
-        """Return the attempts that this node makes now."""
-        return [attempt for live in self.live.values() for attempt in live.attempts.values()]
+        """Return the attempts that are running on this node."""
+        return [attempt for cached in self.live.values() for attempt in cached.attempts.values()]
 
     def is_free(self) -> bool:
-        """Return whether this node can stop: nothing of the group is under way here, or is left to give away.
-
-        Without a leader nothing can be given away or settled; without another member that is up the runs
-        wait here for the next start.
-        """
-        if self.under_way():
-            return False
-        if not self._port.connected():
-            return True
-        up = runs.members_up(self._port.reader)
-        if {*up} - {self._node}:
-            return self._node not in up and not any(runs.owned_ids(self._port.reader, self._node))
-        own = [live for live in self.live.values() if live.core.run.owner == self._node]
-        return all(live.core.idle() for live in own)
-
-    def _send_away_if_it_leaves(self, up: list[NodeId]) -> None:
-        """Give away all that this node owns, if it is to leave."""
-        left, self._driver.leaves = self._driver.leaves, self._stops or self._node not in up
-        if self._node not in up:
-            self._send_away(up)
-        elif left and not self._stops:
-            self._look_at_own()  # It was down for a moment only, and has begun nothing meanwhile.
-            self._work()
-
-    def _send_away(self, up: list[NodeId]) -> None:
-        """Give away what is idle; what is under way may end first."""
-        if not up:
-            return
-        own = [live for live in self.live.values() if live.core.run.owner == self._node]
-        for live in [live for live in own if live.core.idle()][:LEAVES_PER_TICK]:
-            live.cut |= self._cut.get(live.id) == live.core.run.epoch
-            self._driver.hand_over(live, home_of(live.id, up), "its node leaves", planned=True)
-        if not own and any(runs.owned_ids(self._port.reader, self._node)):
-            incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
-            command = TakeOver(self._node, up, ASLEEP_PER_TICK)
-            if self._port.supports("takeover.incarnation"):
-                command = TakeOver(self._node, up, ASLEEP_PER_TICK, True, incarnation)
-            self._port.submit(command.encode(), lambda _answer: None)
+        """Return whether this node can stop: it has no work in flight and no runs to hand over in this group."""
+        return not self.under_way() and self._evacuation.is_complete()
 
 
-class _Around:
-    """`raftoral.owner.core.OwnerEnvironment` on a node."""
+class _NodeEnvironment:
+    """Implements `raftoral.owner.core.OwnerEnvironment` on a node."""
 
     __slots__ = ("_loader", "_port", "_watchdog", "chance")
 
@@ -990,7 +735,7 @@ class _Around:
         return self._loader.place_of(wait.effect) is not None
 
     def paced(self, events: Sequence[bytes]) -> Iterable[bytes]:
-        """Have the watchdog limit each step, not all of them together."""
+        """Apply the watchdog's time limit to each event, instead of to all of them together."""
         return events if len(events) == 1 else self._watchdog.each(events)
 
     def guarded(self) -> Watchdog:

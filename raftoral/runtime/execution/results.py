@@ -1,4 +1,4 @@
-"""`ResultAccess` on a node and in a worker process: for activities that store their result themselves."""
+"""Implementations of `ResultAccess`, for activities that store their own results."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def resolved(data: bytes) -> Future[bytes]:
 
 
 class PlainResults:
-    """For a run that is not encrypted."""
+    """`ResultAccess` for a run that is not encrypted."""
 
     __slots__ = ("__weakref__", "incarnation")
 
@@ -55,26 +55,26 @@ class PlainResults:
 
 
 class NodeResults(PlainResults):
-    """For an attempt on the node that owns the run; made in the node's loop, used from any thread."""
+    """`ResultAccess` on the node that owns the run. Created on the node's loop, and usable from any thread."""
 
-    __slots__ = ("_attempts", "_live", "_loader", "_loop", "_vault", "_wait")
+    __slots__ = ("_attempts", "_cached", "_loader", "_loop", "_vault", "_wait")
 
     def __init__(
-        self, live: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
+        self, cached: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
     ) -> None:
-        self.incarnation = str(live.core.run.started_at)
-        self._live, self._wait, self._loader, self._vault = live, wait, loader, live.vault
+        self.incarnation = str(cached.core.run.started_at)
+        self._cached, self._wait, self._loader, self._vault = cached, wait, loader, cached.vault
         self._attempts, self._loop = attempts, attempts.loop
 
     def is_awaited(self) -> bool:
         """See `ResultAccess`."""
-        replay = self._live.core.replay
+        replay = self._cached.core.replay
         wait = None if replay is None else replay.waits.get(self._wait.path)
         return getattr(wait, "effect", None) is self._wait.effect
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
         """See `ResultAccess`."""
-        effect, definition = self._wait.effect, self._live.definition
+        effect, definition = self._wait.effect, self._cached.definition
         if effect.call.function is None and definition is not None:
             # A call by name is checked against the workflow's declaration, not the function's.
             name = effect.call.activity
@@ -86,8 +86,8 @@ class NodeResults(PlainResults):
         sealer = self._vault.sealer
 
         async def sealed() -> bytes:
-            whole = await sealer.seal(data)
-            return _SEALED + pack(whole, bytes_max=2 * len(whole.data) + 1024)
+            encrypted = await sealer.seal(data)
+            return _SEALED + pack(encrypted, bytes_max=2 * len(encrypted.data) + 1024)
 
         return asyncio.run_coroutine_threadsafe(sealed(), self._loop)
 
@@ -100,7 +100,7 @@ class NodeResults(PlainResults):
 
 
 class RemoteResults:
-    """For an attempt in a worker process: its node does the work, see `respond`. One request at a time."""
+    """`ResultAccess` in a worker process. Forwards one request at a time to the node; see `respond`."""
 
     def __init__(self, incarnation: str, send: Callable[..., None]) -> None:
         self.incarnation = incarnation
@@ -108,7 +108,7 @@ class RemoteResults:
         self._response: Future[bytes] = Future()
 
     def is_awaited(self) -> bool:
-        """A process whose attempt is cancelled is about to be killed."""
+        """Return False: a process whose attempt is cancelled is about to be killed."""
         return False
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
@@ -125,7 +125,7 @@ class RemoteResults:
         return response
 
     def receive(self, ok: bool, data: bytes) -> None:
-        """Take the node's response."""
+        """Complete the pending request with the node's response."""
         if ok:
             self._response.set_result(data)
         else:
@@ -133,7 +133,7 @@ class RemoteResults:
 
 
 async def respond(results: ResultAccess, data: bytes, function: str | None) -> tuple[bool, bytes]:
-    """On the node: return the response to a request of `RemoteResults`."""
+    """Handle a request from `RemoteResults` on the node."""
     try:
         future = results.open(data) if function is None else results.seal(data, function)
         return True, await asyncio.wrap_future(future)

@@ -1,9 +1,9 @@
-"""Looks after the queues of the groups that this node leads.
+"""Expires permit leases and admits waiting calls in the groups that this node leads.
 
-Owns when something new was last heard of each session, and no more: what sessions hold stands in the
-group's state. It ends those that are silent for too long, has time looked at where a rate holds calls up,
-and brings nodes that are no members of the group the news of their permits. A message that is lost costs
-a moment, because each session asks every two seconds.
+The permits themselves are in the group's state. This module only tracks when each session last renewed its lease.
+It ends sessions that are silent for too long, proposes an entry when a rate limit allows more calls, and notifies
+nodes outside the group of their permits. A lost notification causes only a short delay, because each session
+polls every two seconds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = logging.getLogger("raftoral.queues")
 
 
 class QueueLeader:
-    """The queues of the groups that this node leads; all methods belong to the node's loop."""
+    """Maintains the queues of the groups that this node leads. All methods must be called on the node's loop."""
 
     def __init__(
         self, routing: Routing, permits: Permits, now: Callable[[GroupId], Millis]
@@ -37,45 +37,45 @@ class QueueLeader:
         self._permits = permits
         self._now = now
         self._led: dict[GroupId, dict[str, tuple[int, float]] | None] = {}
-        """The last turn of each session, and when it was first seen; None: no queue is in use."""
-        self._tending: dict[GroupId, asyncio.Task[None]] = {}
-        self._telling: set[asyncio.Task[None]] = set()
+        """For each group, each session's last turn and when it was first seen. None if no queue is in use."""
+        self._proposals: dict[GroupId, asyncio.Task[None]] = {}
+        self._notifications: set[asyncio.Task[None]] = set()
 
     def leads(self, group: GroupId, leads: bool) -> None:
-        """Begin or stop to look after the queues of a group."""
+        """Start or stop maintaining a group's queues when its leadership changes."""
         if leads:
             self._led[group] = {}
         else:
             self._led.pop(group, None)
 
     def applied(self, group: GroupId, events: Iterable[execution.Event]) -> None:
-        """Take what a group has just applied."""
+        """Process the events that a group has just applied."""
         for event in events:
             if isinstance(event, execution.Permitted):
                 self._permits.permitted(group, event.session, event.number)
                 if group in self._led:
-                    self._tell(group, event)
+                    self._notify(group, event)
             elif isinstance(event, execution.QueuesUsed) and self._led.get(group, 0) is None:
                 self._led[group] = {}
 
-    def _tell(self, group: GroupId, event: execution.Permitted) -> None:
-        """Bring the news to a node that does not apply the entries of the group itself."""
+    def _notify(self, group: GroupId, event: execution.Permitted) -> None:
+        """Send a granted permit to the session's node, unless that node applies the group's log itself."""
         session = queues.session(self._routing.state(group), event.session)
         if session is not None and session.node not in self._routing.members(group):
             call = self._routing.call(
                 session.node, "queues.permitted", [group, event.session, event.number]
             )
-            task = asyncio.get_running_loop().create_task(_quietly(call))
-            self._telling.add(task)
-            task.add_done_callback(self._telling.discard)
+            task = asyncio.get_running_loop().create_task(_log_failure(call))
+            self._notifications.add(task)
+            task.add_done_callback(self._notifications.discard)
 
     def tick(self) -> None:
-        """Look at all queues that are in use."""
+        """Check all queues that are in use."""
         for group, seen in self._led.items():
-            if seen is not None and group not in self._tending:
-                self._look(group, seen)
+            if seen is not None and group not in self._proposals:
+                self._check(group, seen)
 
-    def _look(self, group: GroupId, seen: dict[str, tuple[int, float]]) -> None:
+    def _check(self, group: GroupId, seen: dict[str, tuple[int, float]]) -> None:
         state, loop = self._routing.state(group), asyncio.get_running_loop()
         turns = {each.name: each.turn for each in queues.sessions(state)}
         silent = []
@@ -88,21 +88,21 @@ class QueueLeader:
             del seen[name]
         if silent or queues.may_grant(state, self._now(group)):
             command = TendQueues(silent, [turns[name] for name in silent]).encode()
-            task = loop.create_task(_quietly(self._routing.propose(group, command)))
-            self._tending[group] = task
-            task.add_done_callback(lambda _: self._tending.pop(group, None))
+            task = loop.create_task(_log_failure(self._routing.propose(group, command)))
+            self._proposals[group] = task
+            task.add_done_callback(lambda _: self._proposals.pop(group, None))
         elif not turns:
             self._led[group] = None
 
     def close(self) -> None:
-        """Stop."""
-        for task in [*self._tending.values(), *self._telling]:
+        """Cancel all pending tasks."""
+        for task in [*self._proposals.values(), *self._notifications]:
             task.cancel()
         self._led.clear()
 
 
-async def _quietly(work: Coroutine[object, object, object]) -> None:
-    """Do something that is done again if it does not come through."""
+async def _log_failure(work: Coroutine[object, object, object]) -> None:
+    """Await ``work``, and only log its failure: a later tick or poll makes up for it."""
     try:
         await work
     except RaftoralError as error:
