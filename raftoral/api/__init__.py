@@ -1,5 +1,5 @@
-"""The HTTP door of a node: an ASGI application and the server that runs it on the node's loop.
+"""A node's HTTP and gRPC APIs: the ASGI application, and the server that runs it on the node's loop.
 
-Owns paths, statuses and JSON shapes; never decides anything about a run. The only starlette and
-uvicorn.
+This package defines routes, status codes and JSON shapes, and contains no logic about runs. No other package
+imports Starlette or uvicorn.
 """

@@ -1,4 +1,7 @@
-"""Who asks, and what that caller may do and see. Each endpoint names its scopes; nothing else is allowed."""
+"""Authenticate callers, check their scopes, redact responses and write the audit log.
+
+Each endpoint declares the scopes that it requires.
+"""
 
 from __future__ import annotations
 
@@ -27,49 +30,59 @@ T = TypeVar("T")
 audit = logging.getLogger("raftoral.audit")
 
 PEER: Final = "raftoral.peer"
-"""Where the node's own server puts the `Peer` of a connection, in the state of a request."""
+"""The key in a request's ASGI state under which the node's own server stores the connection's `Peer`."""
 
 
 class Peer(NamedTuple):
-    """What the connection says of a client: why it needs no token, and the certificate that TLS has verified."""
+    """The identity that a connection provides for its client.
+
+    ``trusted`` names the client if it needs no token. ``certificate`` is the client certificate that TLS verified.
+    """
 
     trusted: str = ""
     certificate: dict[str, Any] | None = None
 
 
 class Caller(NamedTuple):
-    """``name`` is for the audit log. A run remembers ``person``: the name of the token or certificate, if there is one."""
+    """An authenticated caller.
+
+    ``name`` is written to the audit log. ``person`` is recorded in the runs that the caller acts on; it is the
+    name of the token or certificate, if any.
+    """
 
     name: str
     scopes: tuple[str, ...]
     person: str = ""
 
     def require(self, scopes: str) -> None:
-        """Raise `Forbidden` unless the caller has all of these."""
+        """Raise `Forbidden` unless the caller has all of the space-separated ``scopes``."""
         if lacks := [each for each in scopes.split() if each not in self.scopes]:
             raise errors.Forbidden(
                 f"this needs the scope {' and '.join(lacks)}; {self.name} has {', '.join(self.scopes)}"
             )
 
     def may_filter(self, where: str) -> None:
-        """Raise `Forbidden` for a filter on cells without the scope values: who may not see them may not guess them."""
+        """Raise `Forbidden` if a filter uses checkpoints and the caller lacks the ``values`` scope.
+
+        Otherwise the caller could guess hidden values by filtering on them.
+        """
         if where and "values" not in self.scopes:
-            from raftoral.runtime.visibility.filters import where_of  # Late: it loads the parser.
+            from raftoral.runtime.visibility.filters import where_of  # Lazy: it loads the parser.
 
             if where_of(where).cells:
                 self.require("values")
 
     def sees(self, answer: T) -> T:
-        """Return a result as this caller may see it."""
+        """Return a result, with its values redacted unless the caller has the ``values`` scope."""
         return answer if "values" in self.scopes else redact(answer)
 
     def hears(self, error: Exception) -> Exception:
-        """Return an error as this caller may see it: some messages quote the values of a run."""
+        """Return an error, redacted unless the caller has the ``values`` scope. Some messages quote a run's values."""
         return error if "values" in self.scopes else redact_error(error)
 
 
 def peer_of(request: Request) -> Peer:
-    """Return what the connection of a request says of its client."""
+    """Return the `Peer` of a request's connection."""
     return cast("Peer", request.scope.get("state", {}).get(PEER) or Peer())
 
 
@@ -80,14 +93,14 @@ def bearer(headers: Mapping[str, str]) -> str | None:
 
 
 async def caller_of(node: Served, request: Request) -> Caller:
-    """Return who sent a request by HTTP."""
+    """Authenticate an HTTP request."""
     token, (trusted, certificate) = bearer(request.headers), peer_of(request)
     peer = Peer(trusted or request.app.state.trusted, certificate)
     return await caller_by(node, (cookie(request) or None) if token is None else token, peer)
 
 
 async def caller_by(node: Served, token: str | None, peer: Peer) -> Caller:
-    """Return a caller: by its token, else by its certificate, else by its connection."""
+    """Authenticate by token, else by certificate, else by trusted connection. Raises `Unauthenticated`."""
     if token is not None:
         found = await node.check_token(digest_of(token.strip()))
         return Caller(
@@ -107,20 +120,24 @@ async def caller_by(node: Served, token: str | None, peer: Peer) -> Caller:
 
 
 def cookie_name(request: Request) -> str:
-    """Return the name of the console's cookie. It has the port, since browsers share cookies between ports."""
+    """Return the name of the console's cookie. It includes the port, because browsers share cookies across ports."""
     port = request.headers.get("host", "").rpartition(":")[2]
     return f"raftoral{port if port.isascii() and port.isdecimal() else ''}"
 
 
 def cookie(request: Request) -> str:
-    """Return the token that a browser has signed in with, unless a page of another origin has made the request."""
+    """Return the token in the console's cookie. Returns "" for cross-origin requests other than following a link."""
     is_own = request.headers.get("sec-fetch-site", "none") in ("same-origin", "none")
     is_link = request.method == "GET" and request.headers.get("sec-fetch-mode") == "navigate"
     return request.cookies.get(cookie_name(request), "") if is_own or is_link else ""
 
 
 def _certified(certificate: dict[str, Any]) -> Caller:
-    """The scopes of a client are the units of its subject. A node has all: it can write the log anyway."""
+    """Return the caller for a verified certificate.
+
+    A client's scopes are the organizational units of its subject. A node has all scopes, since it can write to
+    the Raft log anyway.
+    """
     if ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
         raise errors.Unauthenticated("the certificate has expired since this connection was made")
     subject = [pair for part in certificate.get("subject", ()) for pair in part]
@@ -137,7 +154,7 @@ def _certified(certificate: dict[str, Any]) -> Caller:
 
 
 def note(caller: Caller, what: str, where: str, outcome: str) -> None:
-    """Write the audit line of a request that changes something, or tries to. It has no payload."""
+    """Write the audit record for a request that changes state, or tries to. Payloads are never logged."""
     what = without_tokens(what)
     fields = {"who": caller.name, "what": what[:500], "source": where, "outcome": outcome}
     audit.info("%s from %s: %r: %s", caller.name, where, what[:500], outcome, extra=fields)

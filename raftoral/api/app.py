@@ -1,6 +1,6 @@
-"""The ASGI application over one node: paths in, views out. It may be mounted into another one.
+"""The stateless ASGI application of a node's HTTP API. It can be mounted in another application.
 
-Turns each operation into a route, and a request into what `raftoral.api.serving` takes. Keeps no state.
+Each operation becomes a route, whose requests are converted and passed to `raftoral.api.serving`.
 """
 
 from __future__ import annotations
@@ -50,12 +50,13 @@ def application(
     origins: Sequence[str] = (),
     lifespan: Lifespan[Starlette] | None = None,
 ) -> Starlette:
-    """Return the ASGI application of ``node``.
+    """Return the ASGI application for ``node``.
 
-    ``bound_to`` is the host that the server listens on: besides loopback names it is the only one
-    that the Host header of a request without a token may name. None: any name. ``trust`` and ``origins`` are
-    those of `Node`. Set its ``state.stopping``
-    before the server stops, so that streams end; one that is ``mounted`` ends them by itself.
+    ``bound_to`` is the host that the server listens on. A request without a token must name that host or a
+    loopback name in its Host header; None allows any host. See `Node` for ``trust`` and ``origins``.
+
+    Set the application's ``state.stopping`` event before stopping the server, so that streams end. A ``mounted``
+    application ends its streams on a timer instead.
     """
     plain = {"/livez": _live, "/readyz": _ready, "/healthz": _ready, "/openapi.json": _openapi}
     table: list[tuple[str, str, Any]]
@@ -119,7 +120,7 @@ async def _operation(kind: type[base.Call], node: Served, request: Request) -> R
 
 
 def _packer(request: Request) -> Callable[[object], bytes] | None:
-    """Return how a client of ours gets a body packed; None for a caller that takes JSON."""
+    """Return the body encoder for a Raftoral client, or None for a caller that accepts JSON."""
     if not bodies.is_exact(request, "accept"):
         return None
     finish = bytes if TAGS_HEADER in request.headers else untagged
@@ -139,12 +140,12 @@ async def _respond(
     try:
         return await handler(node, request)
     except asyncio.CancelledError:
-        # The server stops and waits no longer for this request; the client may ask another node.
+        # A stopping server cancelled this request. Respond with an error so that the client tries another node.
         if (stops := request.app.state.stopping) is None or not stops.is_set():
             raise
         return answer_for(NodeStopped("this node stops; ask again, or ask another node"), doing)
     except ClientDisconnect:
-        return Response(status_code=400)  # It reaches no client.
+        return Response(status_code=400)  # Never delivered.
     except Exception as error:
         return answer_for(error, doing, exact=bodies.is_exact(request, "accept"))
 
@@ -169,7 +170,7 @@ async def _openapi(node: Served, request: Request) -> Response:
     try:
         workflows = await node.schemas()
     except RaftoralError:
-        workflows = []  # The node has not started yet, or stops.
+        workflows = []  # The node has not started yet, or is stopping.
     return Response(to_json(document(ENDPOINTS, workflows)), media_type="application/json")
 
 

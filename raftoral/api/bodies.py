@@ -1,4 +1,4 @@
-"""The body of a request, as JSON or as the bytes of `raftoral.codec`."""
+"""Read and decode request bodies, which are JSON or in the binary format of `raftoral.codec`."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 
 
 def is_exact(request: Request, header: str) -> bool:
-    """Return whether a header says that values are bytes of `raftoral.codec`, as clients of ours send them."""
+    """Return whether ``header`` names the binary format of `raftoral.codec`, which Raftoral's clients use."""
     return request.headers.get(header) == MEDIA_TYPE
 
 
 async def read_body(request: Request) -> dict[str, Any]:
-    """Return the object in a body; `LimitExceeded` above 1 MiB, before anything is parsed."""
+    """Read and decode a body, which must be an object. Raises `LimitExceeded` above 1 MiB, before parsing."""
     data = bytearray()
     async for chunk in request.stream():
         data += chunk

@@ -1,7 +1,7 @@
-"""The connections of the HTTP server: how many, whose, and how long a request may take to arrive.
+"""Limit the HTTP server's connections, identify their peers, and time out slow requests.
 
-Without these bounds, idle connections use up the file descriptors that the database needs, and the node
-stops. Owns no request: that is uvicorn's part, of which this is one protocol.
+Without these limits, idle connections would exhaust the file descriptors that the database needs, and the node
+would stop. The classes here plug into uvicorn as protocols; uvicorn still handles the requests.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ if TYPE_CHECKING:
 
 
 REQUEST_SECONDS: Final = 20.0
-"""A request must have arrived with its whole body so long after its connection, or its first byte."""
+"""The time allowed to receive a complete request, from the start of the connection or the request's first byte."""
 SAY_EVERY_SECONDS: Final = 60.0
 
 log = logging.getLogger("raftoral.api")
 
 
 class Door:
-    """Decides which connections one server takes; counts those that it refuses."""
+    """Limits the number of connections to one server, identifies their peers, and logs refusals."""
 
     def __init__(
         self, most: int, *, trusts_user: bool, clock: Callable[[], float] = monotonic
     ) -> None:
-        """Take ``most`` connections at once; with ``trusts_user`` this user needs no token on loopback."""
+        """Allow ``most`` concurrent connections. With ``trusts_user``, this OS user needs no token on loopback."""
         self._most = most
         self._trusts_user = trusts_user
         self.handshakes: set[asyncio.Task[None]] = set()
@@ -50,7 +50,7 @@ class Door:
         self._say_at = clock()
 
     def is_full(self, there: int) -> bytes | None:
-        """Return what to answer if the ``there``-th connection is one too many, else None."""
+        """Return a raw 503 response if the connections, including the new one, exceed the limit; else None."""
         if there + len(self.handshakes) <= self._most:
             return None
         why = f"this node has {self._most} HTTP connections, and takes no more; try again later"
@@ -62,7 +62,7 @@ class Door:
         )
 
     def peer(self, transport: asyncio.BaseTransport) -> Peer:
-        """Return what a connection says of its client."""
+        """Identify the client of a connection."""
         sock, address = transport.get_extra_info("socket"), transport.get_extra_info("peername")
         if sock.family == socket.AF_UNIX:
             return Peer("the owner of the Unix socket")
@@ -72,7 +72,7 @@ class Door:
         return Peer("the user of the node" if is_own else "", transport.get_extra_info("peercert"))
 
     def note(self, why: str) -> None:
-        """Log a refusal, but only one a minute: a flood must not fill the disk."""
+        """Log a refusal, at most once a minute, so that a flood cannot fill the disk."""
         self._refused += 1
         now = self._clock()
         if now >= self._say_at:
@@ -81,7 +81,7 @@ class Door:
 
 
 class Protocol(H11Protocol):
-    """One HTTP connection that has to pass the door, and to send its requests in time."""
+    """An HTTP connection that is subject to the connection limit and the request timeout."""
 
     def __init__(self, door: Door, **given: Any) -> None:
         super().__init__(**given)
@@ -89,28 +89,28 @@ class Protocol(H11Protocol):
         self._late: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Take the connection, or say why not."""
+        """Accept the connection, or respond with 503 if the server is full."""
         super().connection_made(transport)
         close_in_forks(transport.get_extra_info("socket").fileno())
         if (answer := self._door.is_full(len(self.connections))) is not None:
             transport.write(answer)
-            transport.close()  # At once: what it holds is what is scarce.
+            transport.close()  # Close immediately, to release the file descriptor.
             return
         self.app_state = {PEER: self._door.peer(transport)}
         self._watch()
 
     def data_received(self, data: bytes) -> None:
-        """Read on."""
+        """Process the data and update the request timer."""
         super().data_received(data)
         self._watch()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
+        """Cancel the request timer."""
         super().connection_lost(exc)
         self._unwatch()
 
     def _watch(self) -> None:
-        """Measure the time of a request until it is there with its body."""
+        """Keep the request timer running until the whole request, including its body, has arrived."""
         if self.conn.their_state not in (h11.IDLE, h11.SEND_BODY):
             self._unwatch()
         elif self._late is None:
@@ -123,7 +123,10 @@ class Protocol(H11Protocol):
 
 
 class Https:
-    """The certificate of a server; new files are used from the next connection on. `UsageError` for bad files."""
+    """A server's TLS context, reloaded for new connections when its files change.
+
+    Raises `UsageError` if the initial files are invalid.
+    """
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
@@ -141,14 +144,17 @@ class Https:
 
 
 class Handshake(asyncio.Protocol):
-    """A connection until TLS is agreed. asyncio's own TLS server would not count it, so silent ones had no bound."""
+    """A connection during its TLS handshake.
+
+    asyncio's own TLS server would not count these connections, so clients that send nothing could exceed the limit.
+    """
 
     def __init__(self, https: Https, door: Door, **given: Any) -> None:
         self._https, self._door, self._http = https, door, Protocol(door, **given)
         self._early = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the handshake, if there is room."""
+        """Start the handshake, or abort the connection if the server is full."""
         plain = cast("asyncio.Transport", transport)
         if self._door.is_full(len(self._http.connections) + 1):
             plain.abort()
@@ -159,7 +165,7 @@ class Handshake(asyncio.Protocol):
         task.add_done_callback(self._door.handshakes.discard)
 
     def data_received(self, data: bytes) -> None:
-        """Keep a request that comes together with the end of the handshake."""
+        """Buffer request data that arrives together with the end of the handshake."""
         self._early += data
 
     async def _secure(self, plain: asyncio.Transport) -> None:

@@ -1,6 +1,6 @@
-"""Serves `raftoral.console`: who may read a page, signing in, and the stream that keeps a page up to date.
+"""Serve `raftoral.console` over HTTP: access control, sign-in, and the event stream that updates a page.
 
-The rule it keeps: a page gets views only through `Console._read`, which hides what its caller may not see.
+Invariant: pages obtain views only through `Console._read`, which redacts them for the caller.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+x
 
 
 def routes(node: Served) -> list[Route]:
-    """Return the paths of the console."""
+    """Return the console's routes."""
     console = Console(node)
     return [
         *(Route(path, partial(console.page, name)) for path, name in PAGES.items()),
@@ -70,7 +70,7 @@ def routes(node: Served) -> list[Route]:
 
 
 class Console:
-    """The pages of one node. Pages that are open share what they read, so many readers cost little more than one."""
+    """Serves the pages of one node. Open pages share cached reads, so additional viewers add little load."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
@@ -79,20 +79,20 @@ class Console:
         self._render: Any = None
 
     async def _renderer(self) -> Any:
-        """Return `raftoral.console.render`. It is loaded in a thread, and only if somebody opens a page."""
+        """Return `raftoral.console.render`, importing it in a thread on first use."""
         self._render = self._render or await asyncio.to_thread(
             import_module, "raftoral.console.render"
         )
         return self._render
 
     async def page(self, name: str, request: Request) -> Response:
-        """Return a page or, to a script that asks for events, its stream."""
+        """Return a page, or its stream of updates if the request accepts server-sent events."""
         is_stream = request.headers.get("accept") == "text/event-stream"
         try:
             if not is_stream:
                 return HTMLResponse(await self._html(name, request, live=False), headers=HEADERS)
             if sum(each.ag_frame is not None for each in self._streams) >= STREAMS_MAX:
-                return Response(status_code=204)  # The page asks every ten seconds instead.
+                return Response(status_code=204)  # The page then polls every ten seconds.
             self._streams.add(changes := self._changes(name, request))
             return await streamed(changes, f"page {name}", stopping(request), None)
         except Exception as error:
@@ -109,13 +109,13 @@ class Console:
             return response
 
     async def _changes(self, name: str, request: Request) -> AsyncIterator[Message]:
-        """Yield the parts of a page that can change, at most once a second, while its token is valid."""
+        """Yield the dynamic parts of a page when they change, at most once a second, while the token is valid."""
         last, pause = "", 0.5
         while True:
             await asyncio.sleep(pause)
             began = time.monotonic()
             text = await self._html(name, request, live=True)
-            # People watch one run closely. The other pages cost more, above all with a filter.
+            # A run's page updates every second. The other pages are more expensive, especially with a filter.
             pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - began))
             if text != last:
                 yield Message("page", last := text)
@@ -141,7 +141,7 @@ class Console:
         of: object = None,
         **kwargs: Any,
     ) -> Any:
-        """See `raftoral.console.pages.Read`."""
+        """Implement `raftoral.console.pages.Read` for the caller of ``request``."""
         caller: access.Caller = request.state.caller
         caller.may_filter(kwargs.get("where", ""))
         key, now = (method, args, *kwargs.items(), of), time.monotonic()
@@ -172,7 +172,7 @@ class Console:
             raise LimitExceeded("this takes too long; choose a workflow or a status") from None
 
     async def asset(self, request: Request) -> Response:
-        """Return the style sheet or a script. Pages ask for them with a digest, so browsers may keep them."""
+        """Return a static file. Pages add a digest to its URL, so browsers may cache it."""
         name = named(request)
         if (data := (await self._renderer()).assets().get(name)) is None:
             return Response(status_code=404)
@@ -189,7 +189,7 @@ class Console:
         return Response(data, 200, HEADERS, "application/octet-stream")
 
     async def sign_in(self, request: Request) -> Response:
-        """Keep a valid token in a cookie that scripts cannot read; none signs out."""
+        """Store a valid token in an HttpOnly cookie. An empty token signs out."""
         try:
             given = (await bodies.read_body(request)).get("token", "")
             if token := arguments.checked("token", arguments.text, given).strip():
@@ -202,7 +202,7 @@ class Console:
 
 
 def _is_old(task: asyncio.Task[tuple[object, float]] | None, age_s: float, keep_s: float) -> bool:
-    """An answer that was slow is kept longer, so that no open page keeps a node busy."""
+    """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
     if task is None or not task.done():
         return task is None
     return task.cancelled() or task.exception() is not None or age_s > keep_s + 5 * task.result()[1]
@@ -218,7 +218,7 @@ def _base(request: Request) -> str:
 
 
 def _around(request: Request, *, live: bool) -> dict[str, Any]:
-    """Return what every page needs."""
+    """Return the template variables that every page needs."""
     return {
         "base": _base(request),
         "reader": getattr(request.state, "caller", None),
@@ -232,8 +232,8 @@ def _around(request: Request, *, live: bool) -> dict[str, Any]:
 def _is_local_http(request: Request) -> bool:
     """Return whether the browser itself uses plain HTTP on loopback, where a cookie need not be Secure.
 
-    A loopback Host does not prove it: by default nginx puts the upstream's address there. These headers
-    need no trust, since they can only make the cookie stricter.
+    A loopback Host header does not prove this, because by default nginx sets it to the upstream's address. The
+    forwarding headers need not be trusted, since they can only make the cookie stricter.
     """
     headers = request.headers
     hosts = [headers.get("host", ""), *headers.getlist("x-forwarded-host")]

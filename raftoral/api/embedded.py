@@ -1,9 +1,9 @@
-"""`Node` and `BlockingNode` as applications use them: the member of a cluster and its HTTP API.
+"""The public `Node` and `BlockingNode`: a cluster member together with its HTTP and gRPC servers.
 
-Owns the server of an embedded node, and the ASGI application for those that have a server of their own.
-Below it are `raftoral.api.workers`, for several processes with one data folder, and the member itself,
-`raftoral.runtime.node.Node`, which knows no HTTP and no other process. Starlette, uvicorn and httpx are
-imported when they are needed, so that a node without HTTP starts as fast as before.
+`Node` also provides an ASGI application, for applications that have their own server. It extends
+`raftoral.api.workers.SharedNode`, which lets several processes share a data folder, and that in turn extends
+`raftoral.runtime.node.Node`, the cluster member itself. Starlette, uvicorn and httpx are imported lazily, so they
+do not slow down the start of a node without HTTP.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ class Node(SharedNode):  # noqa: D101
         files = config.https_files
         https = Https(files) if files else None
         trust = "user" if config.dev and config.trust == "none" else config.trust
-        # Bound before the node starts, so that a taken port is reported before anything is written.
-        # Served from the beginning, so that a node that has to wait can say for what.
+        # Bind before the node starts, so that a port conflict is reported before anything is written. Serve
+        # immediately, so that a node whose start is blocked can report why.
         sock = listener_at(self.config.http, insecure=config.insecure or config.https)
         host, _, _ = self.config.http.rpartition(":")
         self.url = await self._serving.enter_async_context(
@@ -91,7 +91,7 @@ class Node(SharedNode):  # noqa: D101
     def asgi(self) -> Starlette:
         """Return the HTTP API as an ASGI application: ``app.mount("/raftoral", node.asgi())``.
 
-        Each caller needs a token, whatever ``trust`` says. The node has to be started too, for example by `lifespan`.
+        Every caller needs a token, regardless of ``trust``. The node must also be started, for example by `lifespan`.
         """
         from raftoral.api.app import application
 
@@ -99,7 +99,7 @@ class Node(SharedNode):  # noqa: D101
 
     @asynccontextmanager
     async def lifespan(self, _app: object = None) -> AsyncIterator[None]:
-        """Run the node as long as an application: ``FastAPI(lifespan=node.lifespan)``."""
+        """Run the node for the lifetime of an application: ``FastAPI(lifespan=node.lifespan)``."""
         async with self:
             yield
 
@@ -107,16 +107,16 @@ class Node(SharedNode):  # noqa: D101
 def _like(
     model: Callable[Concatenate[Any, P], None],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
-    """Give a method that forwards its arguments the signature of ``model``, for `help` and type checkers."""
+    """Copy the signature of ``model`` to a method that forwards its arguments, for `help` and type checkers."""
     return functools.wraps(model, assigned=())
 
 
 class BlockingNode(BlockingCalls):
     """A member of a cluster: ``with BlockingNode(registry, data="./data") as node: ...``.
 
-    For applications without an event loop, such as Flask and Django.
-    Owns a loop in a thread of its own, where async activities run and the HTTP API is served. Its methods
-    may be called from any thread but that one. If the interpreter ends before `stop`, the node stops then.
+    For applications without an event loop, such as Flask and Django. It runs an event loop in a background
+    thread, which executes async activities and serves the HTTP API. Its methods can be called from any other
+    thread. If `stop` is not called, the node stops when the interpreter exits.
     """
 
     __doc__ = with_arguments(__doc__, Node)
@@ -129,11 +129,11 @@ class BlockingNode(BlockingCalls):
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
         self._deferred = False
-        """Whether the node is to start with the first call."""
+        """Whether the start is deferred until the first call."""
         self._starting: dict[int, threading.Lock] = {}
-        """One lock for each process, because a fork may happen while it is held."""
+        """One lock per process id, because a fork may happen while a lock is held."""
 
-    # -------------------------------------------------------------- life
+    # -------------------------------------------------------------- lifecycle
     @overload
     def start(self, workflow: None = None, /) -> Self: ...
     @overload
@@ -162,7 +162,7 @@ class BlockingNode(BlockingCalls):
         return self
 
     def _is_forked(self) -> bool:
-        """Return whether this process has the node from its parent, which runs on there and not here."""
+        """Return whether this object was inherited through a fork. The node then runs only in the parent."""
         return self._process != os.getpid() and self._loop is not None
 
     def _lock(self) -> threading.Lock:
@@ -187,7 +187,7 @@ class BlockingNode(BlockingCalls):
             self._end_thread()
 
     def _end(self, process: int) -> None:
-        """Stop with the interpreter. A process that was forked from this one has no node to stop."""
+        """Stop the node at interpreter exit, except in a forked child, which has no node to stop."""
         if os.getpid() == process:
             self.stop()
 
@@ -222,12 +222,12 @@ class BlockingNode(BlockingCalls):
 
     @property
     def url(self) -> str:
-        """Where the HTTP API is, for `raftoral --node` and clients; empty if there is none."""
+        """The URL of the HTTP API, for `raftoral --node` and clients; empty if there is none."""
         return self.node.url
 
     @property
     def grpc_address(self) -> str:
-        """Where gRPC is served; empty if it is not."""
+        """The address of the gRPC server; empty if there is none."""
         return self.node.grpc_address
 
     @property

@@ -1,7 +1,7 @@
-"""The endpoints as OpenAPI, gRPC and the manual describe them, derived from the operations; and their paths.
+"""Derive the endpoint table for OpenAPI, gRPC and the docs from the operations, and handle slashes in paths.
 
-A slash inside one segment of a path (``%2F``) belongs to a name, for example to the id of a child
-run; `Segments` keeps it apart from those between segments, and `named` gives it back.
+An encoded slash (``%2F``) is part of a name, such as the id of a child run. `Segments` replaces it with a
+placeholder so that routing does not split there, and `named` restores it.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from raftoral.runtime.operations.base import Call, Field
 
 _SLASH: Final = "\x01"
-"""Stands for a slash that belongs to a name; no name may hold it."""
+"""Placeholder for a slash inside a name. Names cannot contain this character."""
 
 _bodies: dict[str, type] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One path and method. ``name`` is what OpenAPI and gRPC call it.
+    """One path and method. ``name`` identifies it in OpenAPI and gRPC.
 
-    A caller needs all ``scopes``; without any, the path is open and has no ``operation``.
+    A caller needs all of ``scopes``. An endpoint without scopes is public and has no ``operation``.
     """
 
     name: str
@@ -45,18 +45,18 @@ class Endpoint:
 
     @property
     def stream(self) -> bool:
-        """Whether the response is a sequence of events, each an ``answer``."""
+        """Whether the response is a stream of events, each of type ``answer``."""
         return issubclass(self.operation or object, Stream) and self.answer is not bytes
 
     @property
     def query(self) -> list[tuple[str, type]]:
-        """The names and types of the query's parameters. A flag is 0 or 1."""
+        """The names and types of the query parameters. Booleans are 0 or 1."""
         fields = self.operation.spec.at("query") if self.operation else []
         return [(each.wire, str if each.kind.wire is str else int) for each in fields]
 
     @property
     def body(self) -> type | None:
-        """A dataclass with the schema of the request's body. Operations may share one by its name."""
+        """A dataclass that describes the request body, or None. Bodies with the same name share one class."""
         if self.operation is None or self.method not in ("POST", "PUT"):
             return None
         spec = self.operation.spec
@@ -100,13 +100,13 @@ ENDPOINTS: Final = (
 
 
 class Segments:
-    """Middleware: an encoded slash does not end a segment of the path."""
+    """Middleware that prevents an encoded slash from splitting a path segment."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on with such slashes replaced."""
+        """Replace encoded slashes with the placeholder, and call the application."""
         raw = scope.get("raw_path") if scope["type"] == "http" else None
         if raw and b"%2f" in raw.lower():
             parts = raw.decode("ascii", "replace").partition("?")[0].split("/")
@@ -116,10 +116,10 @@ class Segments:
 
 
 def named(request: Request, name: str = "id") -> str:
-    """Return a segment of the path as the caller meant it."""
+    """Return a path parameter, with its slashes restored."""
     return str(request.path_params[name]).replace(_SLASH, "/")
 
 
 def quoted(request: Request) -> str:
-    """Return the path for a log, with the slashes inside names encoded."""
+    """Return the path for logging, with slashes inside names encoded as ``%2F``."""
     return str(request.scope["path"]).replace(_SLASH, "%2F")

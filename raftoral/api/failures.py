@@ -1,7 +1,7 @@
-"""An error of the library as an HTTP answer: a status and ``{"error": {"code", "message", ...}}``.
+"""Convert exceptions to HTTP responses: a status and ``{"error": {"code", "message", ...}}``.
 
-Any other exception is logged here and answered as ``internal``: a caller never sees a traceback,
-and never a message that was not written for callers.
+An exception that is not a `RaftoralError` is logged and reported as ``internal``, so callers never see a
+traceback or an internal message.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _STATUS: Final[tuple[tuple[type[errors.RaftoralError], int], ...]] = (
     (errors.PeerError, 502),
     (errors.RaftoralError, 500),
 )
-"""The first class that fits decides."""
+"""The first matching class determines the status."""
 
 
 def status_of(error: errors.RaftoralError) -> int:
@@ -61,9 +61,9 @@ def refusal(
 
 
 def answer_for(error: Exception, doing: str, *, exact: bool = False) -> Response:
-    """Return the response for an error that a handler raised while ``doing`` something.
+    """Return the response for an error that a handler raised. ``doing`` describes the request, for the log.
 
-    With ``exact`` the body is in the format of `raftoral.codec`, so that details keep their types.
+    With ``exact``, error details are encoded with `raftoral.codec`, which preserves their types.
     """
     status = status_of(error) if isinstance(error, errors.RaftoralError) else 500
     return _response(status, problem_of(error, doing), exact=exact)
@@ -87,7 +87,7 @@ def _response(
 
 
 def problem_of(error: Exception, doing: str) -> dict[str, Any]:
-    """Return the fields of an error for callers; an unexpected error is logged here."""
+    """Return the fields of an error for the response body. Unexpected errors are logged and masked."""
     if isinstance(error, errors.RaftoralError):
         return errors.to_fields(error)
     log.error("%s failed unexpectedly", doing, exc_info=error)

@@ -1,6 +1,6 @@
-"""The operations of the HTTP API by gRPC, with reflection and health checks. The extra ``grpc``.
+"""Serve the operations of the HTTP API over gRPC, with reflection and health checks. Needs the ``grpc`` extra.
 
-A call goes through `raftoral.api.serving` as a request by HTTP does, so scopes, hidden values and the audit log are the same.
+Calls go through `raftoral.api.serving`, like HTTP requests, so scopes, redaction and the audit log are the same.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _HEADERS: Final = ("authorization", "traceparent", "tracestate")
 
 @asynccontextmanager
 async def serve(node: Served) -> AsyncIterator[str]:
-    """Serve at the address of the node's setting ``grpc`` while the context is open; the value is ``HOST:PORT``."""
+    """Serve at the address in the node's ``grpc`` setting while the context is open. Yields ``HOST:PORT``."""
     config, files = node.config, node.config.https_files
     if not (files or config.insecure or is_loopback(split_address(config.grpc)[0])):
         raise UsageError(
@@ -83,7 +83,7 @@ async def serve(node: Served) -> AsyncIterator[str]:
 
 
 def _credentials(files: TlsFiles) -> Any:
-    """Return credentials that follow their files."""
+    """Return server credentials that are reloaded when their files change."""
     watched = Watched(files.key, files.cert)
 
     def read() -> Any:
@@ -161,7 +161,10 @@ class _Method:
 
 
 class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
-    """Says what `/readyz` says. Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md."""
+    """The gRPC equivalent of `/readyz`.
+
+    Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md
+    """
 
     def __init__(self, node: Served) -> None:
         self._node = node

@@ -1,8 +1,8 @@
-"""Checks of each request before anything reads it: its Host header, and the form of its body.
+"""Middleware that checks the Host header, content type and body size of each request before it is read.
 
-A node on localhost is within reach of every web page that its user opens. A page cannot set the
-Host header, nor send ``application/json`` to another origin without being asked first, so both are
-checked for every request: this is what keeps pages (and names that were pointed at 127.0.0.1) out.
+Any web page that the user opens can reach a node on localhost. A page cannot set the Host header, and cannot send
+``application/json`` to another origin without a CORS preflight. Checking both therefore blocks cross-site
+requests and DNS rebinding.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 BODY_BYTES_MAX: Final = 1024 * 1024
-"""Larger bodies are refused unread."""
+"""Larger bodies are rejected without being read."""
 
 
 def host_of(header: str) -> str:
@@ -30,22 +30,22 @@ def host_of(header: str) -> str:
 
 
 class Guard:
-    """Refuses requests that name another host, or carry a body that is not JSON or too large.
+    """Rejects requests that name another host, or whose body is too large or has an unsupported type.
 
-    With ``bound_to`` None any name will do: no caller is trusted, so a page gains nothing by one.
+    If ``bound_to`` is None, any host is accepted: no caller is trusted then, so DNS rebinding gains nothing.
     """
 
     def __init__(self, app: ASGIApp, bound_to: str | None = "127.0.0.1") -> None:
         self._app = app
         self._is_open = bound_to is None
         self._bound_to = bound_to = (bound_to or "").lower()
-        # Bound to every interface, the node has addresses that it does not know. A page can bring a
-        # name that points here, but no address of its own, so any address may stand in Host.
+        # A node bound to all interfaces does not know its own addresses. DNS rebinding needs a host name, so any
+        # IP address in the Host header is safe.
         address = ip_of(bound_to)
         self._any_address = address is not None and address.is_unspecified
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer 403, 411, 413 or 415, or pass the request on."""
+        """Respond with 403, 413 or 415, or call the application."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -72,7 +72,7 @@ class Guard:
 
     def _refused_body(self, method: str, headers: Headers) -> tuple[int, str, str] | None:
         if method not in ("POST", "PUT", "PATCH"):
-            return None  # None carries a body; no page may send a DELETE.
+            return None  # Other methods have no body, and a web page cannot send a cross-origin DELETE.
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()
         if kind not in ("application/json", MEDIA_TYPE):
             return (

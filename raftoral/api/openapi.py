@@ -1,4 +1,4 @@
-"""The OpenAPI page: the table of endpoints and the schemas of their bodies, as plain data."""
+"""Build the OpenAPI document from the endpoint table and the schemas of the workflows."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _SCHEMAS: Final = "#/components/schemas/"
 
 
 def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -> dict[str, Any]:
-    """Return the OpenAPI 3.1 description of ``endpoints``, with what each workflow takes and gives."""
+    """Return the OpenAPI 3.1 document for ``endpoints``, with the input and output schemas of each workflow."""
     kinds = list({kind for e in endpoints for kind in (e.body, e.answer) if kind is not None})
     kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
     by_kind = dict(zip(kinds, schemas, strict=True))
     for workflow in workflows:
-        # Generators name a class by its title, and two workflows may each have an `Order`.
+        # Code generators name a class after its title, and two workflows may each have an `Order`.
         components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
     taken = {_identifier(name) for name in components}
     named = {kind.__name__: kind for kind in kinds}
@@ -35,7 +35,7 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
             variants = []
             for case, fields in cases:
                 name = _unused(f"{case}.{general['title']}", taken)
-                # Flat, because generators drop an operation that has `allOf` inside `anyOf`.
+                # Flattened, because code generators drop an operation that has `allOf` inside `anyOf`.
                 properties = general["properties"] | fields
                 components[name] = {**general, "title": name, "properties": properties}
                 variants.append({"$ref": _SCHEMAS + name})
@@ -57,12 +57,12 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
 
 
 def _identifier(name: str) -> str:
-    """Return what remains of a schema's name in generated code, whichever case style that has."""
+    """Normalize a schema name, so that names that would collide in generated code compare equal."""
     return re.sub(r"[^a-z0-9]", "", name.lower())
 
 
 def _unused(wanted: str, taken: set[str]) -> str:
-    """Return a valid schema name like ``wanted``, and add it to ``taken``."""
+    """Return a valid, unique schema name based on ``wanted``, and add it to ``taken``."""
     name = base = re.sub(r"[^\w.-]", "_", wanted, flags=re.ASCII)
     number = 1
     while _identifier(name) in taken:
@@ -76,7 +76,7 @@ def _named(workflow: Schemas) -> dict[str, Any]:
 
 
 def _cases(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
-    """Return what a body holds for each workflow, signal and update: a name, and schemas of fields."""
+    """Map each body type to its variants: (name, field schemas) for each workflow, signal or update."""
     starts = [(w.name, _named(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
     results = [

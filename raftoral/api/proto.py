@@ -1,8 +1,9 @@
-"""The gRPC service as it follows from the table of endpoints, and its messages from and to JSON.
+"""Derive the gRPC service from the endpoint table, and convert its messages from and to Python values.
 
-A method is named for its operation. Its request has the parts of the path, the query and the body as fields. A value of
-the application (input, payload, result) is a string with JSON, since protobuf's own `Value` would round numbers.
-Fields are numbered in their order, so new ones go last; a test compares the numbers with `docs/raftoral.proto`.
+Each method is named after its operation. Its request message has the path, query and body parameters as fields.
+Application values (input, payload, result) are JSON strings, because protobuf's `Value` would round numbers.
+Fields are numbered in declaration order, so add new fields last; a test compares the numbers with
+`docs/raftoral.proto`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _SCALARS: Final = {
     "bytes": Field.TYPE_BYTES,
 }
 JSON: Final = "_json"
-"""The end of the name of a field that holds JSON."""
+"""The name suffix of fields that hold JSON."""
 
 METHODS: Final = {
     each.name.title().replace("_", ""): each for each in ENDPOINTS if each.path.startswith("/v1/")
@@ -37,7 +38,7 @@ METHODS: Final = {
 
 
 def path_fields(endpoint: Endpoint) -> dict[str, str]:
-    """Return the field for each part of a path; ``id`` is called `run` or `schedule`, since bodies have an id too."""
+    """Map each path parameter to its field. ``id`` becomes `run` or `schedule`, because bodies have an id too."""
     noun = endpoint.path.split("/")[2].removesuffix("s")
     return {name: noun if name == "id" else name for name in re.findall(r"{(\w+)}", endpoint.path)}
 
@@ -71,7 +72,7 @@ def _described() -> FileDescriptorProto:
 def _message(
     file: FileDescriptorProto, name: str, properties: dict[str, Any], schemas: dict[str, Any]
 ) -> str:
-    """Add a message, if it is new; return its full name."""
+    """Add a message type unless it exists, and return its full name."""
     if all(each.name != name for each in file.message_type):
         message = file.message_type.add(name=name)
         for number, (key, schema) in enumerate(properties.items(), 1):
@@ -89,7 +90,7 @@ def _message(
             elif "enum" not in item:
                 field.name, item = key + JSON, kind
             field.label = Field.LABEL_OPTIONAL if item is kind else Field.LABEL_REPEATED
-            if item is kind:  # Left out and zero are not the same.
+            if item is kind:  # Distinguish an unset field from zero.
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{field.name}")
     return f".{PACKAGE}.{name}"
@@ -97,12 +98,12 @@ def _message(
 
 FILE: Final = _described()
 POOL: Final = descriptor_pool.DescriptorPool()
-"""Not the default one, where an application may have its own generated code for this service."""
+"""A private pool, because the default pool may hold the application's own generated code for this service."""
 POOL.Add(FILE)
 
 
 def classes_of(method: str) -> tuple[Any, Any]:
-    """Return the classes of a method's request and answer."""
+    """Return the request and response classes of a method."""
     found = POOL.FindServiceByName(SERVICE).methods_by_name[method]
     return message_factory.GetMessageClass(found.input_type), message_factory.GetMessageClass(
         found.output_type
@@ -110,7 +111,7 @@ def classes_of(method: str) -> tuple[Any, Any]:
 
 
 def given_in(request: Any) -> dict[str, Any]:
-    """Return the fields that a request has set. JSON stays text: nothing of a stranger is parsed."""
+    """Return the fields that are set in a request. JSON is left unparsed until the caller is authorized."""
     return {
         field.name: [*value] if field.is_repeated else value
         for field, value in request.ListFields()
@@ -118,7 +119,7 @@ def given_in(request: Any) -> dict[str, Any]:
 
 
 def parsed(given: dict[str, Any]) -> dict[str, Any]:
-    """Return such fields with their JSON as values; `InvalidInput` for JSON that is none."""
+    """Parse the JSON fields in a result of `given_in`. Raises `InvalidInput` for invalid JSON."""
     return {
         name.removesuffix(JSON): from_json(value) if name.endswith(JSON) else value
         for name, value in given.items()
@@ -126,7 +127,7 @@ def parsed(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def fields_of(answer: Any, descriptor: Any) -> dict[str, Any]:
-    """Return a view as the arguments of its message."""
+    """Convert a view to the keyword arguments of its protobuf message."""
     found: dict[str, Any] = {}
     for field in descriptor.fields:
         value = getattr(answer, field.name.removesuffix(JSON))

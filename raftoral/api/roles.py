@@ -1,7 +1,7 @@
-"""Which processes of a Django project execute runs, when the project starts its node in `django.setup()`.
+"""Decide which processes of a Django project execute runs, if the node is started in `django.setup()`.
 
-Every process of the project runs that code: servers, but also `manage.py migrate`, the reloader of
-`runserver` and the worker processes of activities. Django is never imported first.
+Every process of the project runs that code: not only servers, but also `manage.py migrate`, the `runserver`
+reloader and activity worker processes. This module never imports Django itself.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ class Startup(NamedTuple):
     """How a node starts in this process."""
 
     deferred: bool = False
-    """Whether the start waits for the first call."""
+    """Whether the start is deferred until the first call."""
     command: str = ""
     """The management command that this process runs; empty for a server."""
     client: bool = False
 
 
 def startup() -> Startup:
-    """Return how a node without an explicit role starts, if it is started now."""
+    """Return how a node without an explicit role should start in this process, at this point."""
     apps = getattr(sys.modules.get("django.apps"), "apps", None)
     if apps is None or apps.ready or not apps.loading:
         return Startup()
@@ -39,7 +39,7 @@ def startup() -> Startup:
     command = arguments[0] if arguments else "help"
     if command.startswith("runserver"):
         return Startup() if _serves(arguments) else Startup(deferred=True, command=command)
-    # A project's own command may be a worker that never calls its node, so that one starts at once.
+    # A custom command may be a worker that never calls its node, so only Django's own commands defer the start.
     return Startup(deferred=_comes_with_django(command), command=command)
 
 

@@ -1,8 +1,7 @@
-"""Serves the HTTP application on the event loop of its caller, until that leaves the context.
+"""Run the HTTP server on the caller's event loop, and manage its listening socket.
 
-Owns the listening socket. Unless the caller allows more, it binds to loopback only, because without TLS
-tokens and values would travel in the clear. Never touches signals: the process belongs to the
-application.
+By default the server binds only to loopback, because without TLS, tokens and values would be sent unencrypted. It
+installs no signal handlers, since the process belongs to the application.
 """
 
 from __future__ import annotations
@@ -35,26 +34,30 @@ if TYPE_CHECKING:
     from raftoral.runtime.node import Served
 
 IDLE_SECONDS: Final = 75
-"""Longer than clients (httpx: 5) and load balancers (60) keep a connection, so that no request meets its closing."""
+"""The keep-alive timeout.
+
+It is longer than that of clients (httpx: 5) and load balancers (60), so the server never closes a connection just
+as a request is sent on it.
+"""
 STOP_SECONDS: Final = 1
-"""How long requests in flight may take to end once the server stops."""
+"""How long requests in flight may take to finish when the server stops."""
 
 
 def listener_at(address: str, *, insecure: bool = False) -> socket.socket:
-    """Return a bound socket for ``HOST:PORT`` or ``unix:PATH``; errors are those of `listener`."""
+    """Return a listening socket for ``HOST:PORT`` or ``unix:PATH``. Raises the same errors as `listener`."""
     if address.startswith(UNIX):
         return unix.listener(Path(address.removeprefix(UNIX)))
     return listener(*split_address(address), insecure=insecure)
 
 
 def _forget(url: str) -> None:
-    """Remove the path of a Unix socket."""
+    """Remove the socket file if ``url`` is a Unix socket."""
     if url.startswith(UNIX):
         Path(url.removeprefix(UNIX)).unlink(missing_ok=True)
 
 
 def url_of(sock: socket.socket) -> str:
-    """Return the URL of a listening socket, as clients take it."""
+    """Return the URL at which clients reach a listening socket."""
     if sock.family == socket.AF_UNIX:
         return f"{UNIX}{sock.getsockname()}"
     host, port = sock.getsockname()[:2]
@@ -62,10 +65,10 @@ def url_of(sock: socket.socket) -> str:
 
 
 def listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
-    """Return a bound socket; port 0 lets the system choose.
+    """Return a listening socket. Port 0 selects a free port.
 
-    Raises `UsageError` for a host beyond loopback without ``insecure`` and for one that is no
-    address of this machine, and `Unavailable` for a taken port, with its holder if that is known.
+    Raises `UsageError` if the host is not an address of this machine, or is not loopback and ``insecure`` is
+    false. Raises `Unavailable` if the port is in use; the message names the process that holds it, if known.
     """
     if not insecure and not is_loopback(host):
         raise UsageError(
@@ -84,7 +87,7 @@ def listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(address)
-        sock.listen(WAITING_MAX)  # Linux reports a taken port here if both sides bound first.
+        sock.listen(WAITING_MAX)  # If two sockets have bound the same port, Linux reports it here.
     except OSError as error:
         sock.close()
         raise _cannot_bind(host, port, error) from None
@@ -113,11 +116,11 @@ async def serve(
     origins: Sequence[str] = (),
     https: Https | None = None,
 ) -> AsyncIterator[str]:
-    """Serve ``node`` while the context is open; the value is the URL.
+    """Serve ``node`` while the context is open. Yields the URL.
 
-    ``sock`` is a socket that `listener` returned earlier. ``insecure`` allows other machines. ``trust`` and
-    ``origins`` are those of `Node`. On leaving, no more connections are taken, and requests in flight get
-    `STOP_SECONDS` to end. Errors are those of `listener`.
+    ``sock`` is a socket from an earlier call of `listener`. ``insecure`` allows a host other than loopback. See
+    `Node` for ``trust`` and ``origins``. On exit, the server stops accepting connections and gives requests in
+    flight `STOP_SECONDS` to finish. Raises the same errors as `listener`.
     """
     sock = sock or listener(host, port, insecure=insecure)
     app = application(node, host, trust=trust, origins=origins)
@@ -130,7 +133,7 @@ async def serve(
             partial(Handshake, https, door) if https else partial(Protocol, door),
         ),
         ws="none",
-        proxy_headers=False,  # The audit log has where a request came from, not what it claims.
+        proxy_headers=False,  # Audit the real source address, not a claimed one.
         lifespan="off",
         log_config=None,
         access_log=False,
@@ -144,10 +147,10 @@ async def serve(
     url = url_of(sock).replace("http://", "https://" if https else "http://")
     try:
         await server.started_or_failed(task)
-        sock.listen(WAITING_MAX)  # The server has set it to what it accepts in one turn.
+        sock.listen(WAITING_MAX)  # asyncio has reduced the backlog to its accept batch size.
         yield url
     finally:
-        _forget(url)  # First: as soon as nothing listens there, it may be that of another process.
+        _forget(url)  # Do this first: once we stop listening, another process may reuse the path.
         app.state.stopping.set()
         server.end()
         for handshake in door.handshakes:
@@ -156,13 +159,13 @@ async def serve(
 
 
 _is_ours: ContextVar[bool] = ContextVar("_is_ours", default=False)
-"""Whether the code that runs belongs to a server of this module."""
+"""Whether the current task belongs to a server started by this module."""
 
 
 def _concerns_users(record: logging.LogRecord) -> bool:
-    """Return whether a message of uvicorn is from the application's own server, or has a traceback.
+    """Log filter: keep a uvicorn record only if it is from the application's own server or has a traceback.
 
-    "Shutting down" would look as if the application did.
+    Our server's "Shutting down" would suggest that the application is shutting down.
     """
     return not _is_ours.get() or record.exc_info is not None
 
@@ -171,7 +174,7 @@ logging.getLogger("uvicorn.error").addFilter(_concerns_users)
 
 
 class _Server(uvicorn.Server):
-    """uvicorn without its hands on the process's signals."""
+    """A uvicorn server that installs no signal handlers."""
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
@@ -183,7 +186,7 @@ class _Server(uvicorn.Server):
         yield
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
-        _is_ours.set(True)  # In this task and those that it begins.
+        _is_ours.set(True)  # Inherited by the tasks that this task creates.
         await super().serve(sockets)
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -191,14 +194,14 @@ class _Server(uvicorn.Server):
         self._up.set()
 
     async def main_loop(self) -> None:
-        """Look once a second, for the date in the headers; uvicorn does so ten times."""
+        """Update the Date header once a second. uvicorn's own loop wakes ten times as often."""
         while not await self.on_tick(0):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self._over.wait()
 
     def end(self) -> None:
-        """Take no more connections, and end soon."""
+        """Make the server stop accepting connections and shut down."""
         self.should_exit = True
         self._over.set()
 

@@ -1,6 +1,6 @@
-"""The one way from a request to an operation, for HTTP, gRPC and the socket of worker processes.
+"""The request pipeline shared by HTTP, gRPC and the Unix socket of worker processes.
 
-Authenticate, authorise, decode and validate, execute, redact, audit: in this order.
+The stages, in order: authenticate, authorize, decode and validate, execute, redact, audit.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.operations.base import Call, Request
 
 RECHECK_SECONDS: Final = 5.0
-"""How often the token of a silent stream is checked."""
+"""How often the token of an idle stream is checked again."""
 
 
 class Incoming(NamedTuple):
-    """A request, whatever its protocol. ``read`` is called only for a caller that has the scopes."""
+    """A protocol-independent request. ``read`` is called only after the caller has been authorized."""
 
     caller: Callable[[], Awaitable[access.Caller]]
     read: Callable[[], Awaitable[Request]]
@@ -36,19 +36,19 @@ class Incoming(NamedTuple):
     source: str
     wait_s: float = WAIT_SECONDS_MAX
     is_worker: bool = False
-    """Whether it comes from the node's own user, who may say that it has run the interceptors."""
+    """Whether the caller is trusted without a token, and so may claim to have run the interceptors already."""
 
 
 async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
-    """Return the response as the caller may see it; for a stream, an iterator of `Message`s or bytes."""
-    # An unauthenticated caller gets no audit line: it changes nothing, and must not be able to fill the log.
+    """Execute a request and return its redacted response. For a stream, return an iterator of `Message`s or bytes."""
+    # Unauthenticated requests are not audited: they change nothing, and must not be able to flood the log.
     caller, spec = await request.caller(), kind.spec
     outcome, subject = "unknown", ""
     try:
         caller.require(spec.scopes)
         fields = await request.read()
         if spec.method in ("POST", "PUT"):
-            # A thief could hold a request open until its token is revoked, and send the body then.
+            # Authenticate again: an attacker could hold a request open and send the body after the token is revoked.
             await request.caller()
         op = _admitted(kind.from_request(fields), caller, request.wait_s)
         trace = {"traceparent", "tracestate"}.intersection(request.headers)
@@ -61,7 +61,7 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         response = await op.respond(partial(node._perform, intercept=intercept))  # noqa: SLF001
         outcome, subject = "ok", op.subject(response)
         if getattr(op, "timeout", 0) or getattr(op, "result_ms", 0):
-            await request.caller()  # It may have waited for long.
+            await request.caller()  # The token may have been revoked during the wait.
         return response if spec.response is str else caller.sees(response)
     except RaftoralError as error:
         outcome = "ok" if outcome == "ok" else error.code
@@ -73,7 +73,7 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
 
 
 def _admitted(op: Call, caller: access.Caller, wait_s: float) -> Call:
-    """Check the scopes that arguments need, and put in what a caller may not choose."""
+    """Check the scopes that specific arguments require, and override the fields that the server controls."""
     changes: dict[str, Any] = {}
     for field in op.spec.fields:
         value = getattr(op, field.name)
@@ -99,7 +99,7 @@ async def _opened(node: Served, op: Stream[Any], request: Incoming) -> AsyncIter
     items = node._stream(op)  # noqa: SLF001
     if op.spec.response is not bytes:
         return _messages(op, items, request)
-    # What fails before there is anything to send has a status; a later failure breaks the response off.
+    # An error before the first chunk becomes an HTTP status; a later error aborts the response.
     first = await anext(items)
 
     async def parts() -> AsyncIterator[bytes]:
@@ -113,7 +113,7 @@ async def _opened(node: Served, op: Stream[Any], request: Incoming) -> AsyncIter
 async def _messages(
     op: Stream[Any], items: AsyncIterator[Any], request: Incoming
 ) -> AsyncIterator[Message]:
-    """Yield the events of a stream as its caller may see them, and only as long as the token is valid."""
+    """Yield the events of a stream, redacted for the caller, for as long as the token is valid."""
     coming = asyncio.ensure_future(anext(items, None))
     try:
         while True:

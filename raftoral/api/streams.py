@@ -1,8 +1,7 @@
-"""Answers that are streams: server-sent events.
+"""Stream responses as server-sent events.
 
-Owns the form of a stream. A named event carries JSON; ``end`` means that the stream is complete, ``error``
-carries a code and a message; a stream that ends without either was cut off. A comment now and then
-shows that the connection lives.
+Each named event carries JSON. ``end`` marks a complete stream, and ``error`` carries a code and a message. A
+stream that ends without either was interrupted. Periodic comments keep the connection alive.
 
 Source: the HTML standard, section "Server-sent events".
 """
@@ -27,21 +26,21 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
 ALIVE_SECONDS: Final = 15.0
-"""How long a stream says nothing at most."""
+"""The interval between keep-alive comments on an idle stream."""
 
 SOON_SECONDS: Final = 1.0
-"""How long the first event is waited for until the answer begins without it."""
+"""How long to wait for the first event before sending the response headers."""
 
 WAIT_SECONDS_MAX: Final = 60.0
-"""The longest that one request waits for a run; clients poll again."""
+"""The longest time that one request waits for a run. Clients then poll again."""
 
 MOUNTED_SECONDS: Final = 5.0
-"""The same, and the longest stream, in an application that has its own server.
+"""The longest wait, and the longest stream, when the API is mounted in an application's own server.
 
-That cannot say that it stops, and waits for its requests then.
+Such a server does not notify us when it stops, and its shutdown waits for open requests.
 """
 
-# Without the second, nginx holds events back until its buffer is full.
+# Without x-accel-buffering, nginx delays events until its buffer is full.
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 
 
@@ -49,14 +48,14 @@ Pack: TypeAlias = "Callable[[object], bytes]"
 
 
 class Message(NamedTuple):
-    """One event of a stream: its name, its body, and an id to go on behind it."""
+    """One event of a stream. A client can resume the stream after this event by sending its ``id``."""
 
     name: str
     body: object
     id: str = ""
 
     def encode(self, pack: Pack | None = None) -> bytes:
-        """Return the event as it is sent; its body is JSON, or in base64 what ``pack`` makes of it."""
+        """Encode the event. The body is JSON, or the base64 of ``pack(body)`` if ``pack`` is given."""
         mark = f"id: {self.id}\n" if self.id else ""
         return b"%sevent: %s\ndata: %s\n\n" % (
             mark.encode(),
@@ -71,7 +70,7 @@ def wait_seconds(request: Request) -> float:
 
 
 def stopping(request: Request) -> asyncio.Event:
-    """Return the event that ends a stream: the server stops, or `MOUNTED_SECONDS` are over."""
+    """Return the event that ends a stream. It is set when the server stops, or after `MOUNTED_SECONDS` if mounted."""
     event: asyncio.Event | None = request.app.state.stopping
     if event is None:
         event = asyncio.Event()
@@ -87,11 +86,11 @@ async def streamed(
     *,
     pack: Pack | None = None,
 ) -> StreamingResponse:
-    """Return the answer that sends ``messages``.
+    """Return a streaming response that sends ``messages``.
 
-    Errors that come soon are raised, so that they have a status; later ones are events. It ends
-    after ``seconds``, even if more may come; when the server is ``stopping`` it breaks off, and the
-    caller may ask elsewhere for the rest.
+    An error before the first message and within `SOON_SECONDS` is raised, so that it becomes an HTTP status.
+    Later errors are sent as events. The stream ends after ``seconds``, even if more messages could follow. When
+    ``stopping`` is set, it ends with an error, and the client can resume it on another node.
     """
     first = asyncio.ensure_future(anext(messages, None))
     await asyncio.wait({first}, timeout=SOON_SECONDS)

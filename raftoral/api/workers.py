@@ -1,8 +1,8 @@
-"""Processes with one data folder: one is the node, and the others ask it by the socket beside the data.
+"""Share one data folder among several processes: one runs the node, and the others call it over a Unix socket.
 
-Owns both ends of that socket: the server in the process that is the node, and the client in the others.
-Who is the node is said by the claim to the folder (`raftoral.storage.folder.Claim`), which the system takes
-from a process that ends. Each of the others looks for that, and the first one takes over.
+This module has both ends of that socket. The process that holds the folder's lock
+(`raftoral.storage.folder.Claim`) is the node. The operating system releases the lock when that process exits. The
+other processes poll the lock, and the first to acquire it takes over.
 """
 
 from __future__ import annotations
@@ -45,23 +45,23 @@ T = TypeVar("T")
 log = logging.getLogger("raftoral.workers")
 
 SAY_AFTER_S: Final = 2.0
-"""After so long a process says what its start waits for."""
+"""How long a start may be blocked before the process logs the reason."""
 LOOK_EVERY_S: Final = 0.25
-"""How often a process looks whether the one that is the node has ended."""
+"""How often a process checks whether the node's process is ready or has exited."""
 SENT_MAX: Final = 32
-"""How many requests of one lane a worker has on their way to the node; each takes a connection."""
+"""The maximum number of requests per lane that a worker has in flight. Each uses a connection."""
 ANSWER_S: Final = 10.0
 PATIENCE_S: Final = 10.0
-"""For so long a call is repeated while no process is the node, or the new one has not found the others yet."""
+"""How long a call is retried while no process is the node, or the new node has not reached its peers yet."""
 SERVER_WAIT_S: Final = 1.0
 """How long a client waits for a socket to appear: long enough for one process to take over from another."""
 
 
 class LocalServer:
-    """Serves other processes of this user. What that takes is loaded when the first one comes."""
+    """Serves the API to this user's other processes. The HTTP server is imported on the first connection."""
 
     def __init__(self, served: node.Served, path: Path) -> None:
-        """Listen at ``path``, on the running loop; the errors are those of `unix.listener`."""
+        """Listen at ``path`` on the running loop. Raises the same errors as `unix.listener`."""
         self._node = served
         self._path = path
         self._sock = unix.listener(path)
@@ -74,13 +74,13 @@ class LocalServer:
         self._serving = asyncio.create_task(self._serve(), name="raftoral-workers")
 
     async def _serve(self) -> None:
-        # Loaded in a thread, because it takes a tenth of a second.
+        # Import in a thread, because it takes a tenth of a second.
         server = await asyncio.to_thread(importlib.import_module, "raftoral.api.server")
         async with server.serve(self._node, sock=self._sock):
             await self._over.wait()
 
     async def close(self) -> None:
-        """Serve no longer."""
+        """Stop serving and remove the socket."""
         self._over.set()
         if self._serving is None:
             asyncio.get_running_loop().remove_reader(self._sock)
@@ -91,10 +91,10 @@ class LocalServer:
 
 
 class Holder:
-    """The process that is the node, as another process sees it: the transport of a worker. Used on one loop."""
+    """A worker's transport to the process that holds the data folder. Use it on one event loop only."""
 
     def __init__(self, path: Path, registry: Registry) -> None:
-        """``path`` is that of its socket, ``registry`` that of this process."""
+        """``path`` is the holder's socket, and ``registry`` is this process's registry."""
         from raftoral.client.aio import AiohttpWire
         from raftoral.client.connection import Connection
         from raftoral.client.transport import HttpTransport
@@ -109,15 +109,15 @@ class Holder:
         self._lanes = lanes(SENT_MAX)
         self._registry = registry
         self._equivalent: WeakKeyDictionary[Workflow[Any, Any], str] = WeakKeyDictionary()
-        """The deployed hash of each workflow that was found to be the same code."""
+        """The deployed hash of each local workflow that is known to be equivalent to the deployed code."""
         self.stream = self._remote.stream
         self.node = 0
-        """The number of the node."""
+        """The node's id."""
         self.waiting = "it does not answer yet"
-        """Why it cannot serve requests; empty if it can."""
+        """The reason why the holder cannot serve requests; empty if it can."""
 
     async def is_ready(self) -> bool:
-        """Return whether it can serve requests. From then on, calls are repeated until it has a successor."""
+        """Return whether the holder can serve requests. Once it can, later calls are retried across a takeover."""
         try:
             view = await self.call(cluster.Status())
         except Unavailable as error:
@@ -129,7 +129,11 @@ class Holder:
         return not view.waiting
 
     async def call(self, op: Operation[T]) -> T:
-        """Return the result. A burst waits here, in order; an update does not, since it lasts until its result."""
+        """Send an operation and return its result.
+
+        Bursts are queued here, in order. Updates bypass the queue, because they stay in flight until the run
+        responds.
+        """
         if (lane := lane_of(op)) is None or isinstance(op, runs.Update):
             return await self._send(op)
         ticket = await self._lanes[lane].admit()
@@ -139,7 +143,7 @@ class Holder:
             ticket.release()
 
     async def _send(self, op: Operation[T]) -> T:
-        """A start is refused if this process has other code than is deployed, as on a node."""
+        """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
         if not isinstance(op, runs.Start) or (own := op.code or self._own(op)) is None:
             return await self._remote.call(op)
         meaning = self._equivalent.get(own) or python_definition(own).meaning_hash
@@ -147,20 +151,20 @@ class Holder:
             sent = op.replace(code_hash=f"{own.version}:{meaning}")
             return cast("T", await self._remote.call(sent))
         except DefinitionRefused:
-            # Hashes may differ where the code does not; and by name, another node may have the code.
+            # Equivalent code can have different hashes. And for a start by name, another node may have the code.
             why = await self.conflict(own)
             if why and (op.code or len(await self.call(cluster.Nodes())) == 1):
                 raise DefinitionRefused(why) from None
         return cast("T", await self._remote.call(op))
 
     def _own(self, op: runs.Start) -> Workflow[Any, Any] | None:
-        """Return the workflow of this process that a start by name means."""
+        """Return the local workflow that a start by name refers to, or None."""
         own = self._registry.workflows
         newest = max((version for name, version in own if name == op.workflow), default=0)
         return own.get((op.workflow, op.version or newest))
 
     async def conflict(self, workflow: Workflow[Any, Any]) -> str:
-        """Return why a workflow is not what is deployed under its version; empty if it is."""
+        """Describe how a local workflow differs from its deployed version. Return "" if they are equivalent."""
         known = await self.call(definitions.Definition(workflow.name, workflow.version))
         deployed = await self.call(definitions.Definitions())
         newest = max(each.version for each in deployed if each.name == workflow.name)
@@ -174,26 +178,26 @@ class Holder:
 
 
 class SharedNode(node.Node):
-    """A node whose data folder several processes may share: it is the node, or calls the process that is."""
+    """A node whose data folder several processes may share. Each process either is the node or calls it."""
 
     shared = True
-    """Whether this process may be one of several. A command that starts a node means a new one."""
+    """Whether this process may share the folder. False for commands that must start a new node."""
 
     command = ""
-    """The management command that this process runs. It then takes over only from the same command."""
+    """The management command that this process runs, if any. It then takes over only from the same command."""
 
     url: str = ""
-    """Where the HTTP API is, for `raftoral --node` and clients; empty if there is none."""
+    """The URL of the HTTP API, for `raftoral --node` and clients; empty if there is none."""
 
     _local: LocalServer | None = None
     _holder: Holder | None = None
-    """The process that was the node when this one started, and the ones that follow it."""
+    """The transport to the process that was the node when this process started, and to its successors."""
     _asks = False
-    """Whether this process is not the node, and calls the holder."""
+    """Whether this process forwards its calls to the holder instead of being the node."""
     _successor: asyncio.Task[None] | None = None
 
     async def _enter(self) -> None:
-        """Be the node, or ask the process that is, and take over when it ends."""
+        """Become the node, or else connect to the process that is the node and take over when it exits."""
         if self.role == "client":
             await self._connect()
             return
@@ -203,7 +207,7 @@ class SharedNode(node.Node):
                 unix.socket_of(str(self.config.data)), self.registry
             )
             if other.note != self._note:
-                # Read twice, because the first may be what the process before has left there.
+                # Require the same note twice, because the first may be left over from the previous holder.
                 if other.note and other.note == seen:
                     raise UsageError(
                         f"process {other.process} uses the data folder {self.config.data} with `{seen}`, and this "
@@ -249,9 +253,9 @@ class SharedNode(node.Node):
         self.url, self._asks = holder.url, True
 
     async def _try_to_enter(self) -> FolderInUse | None:
-        """Be the node, unless another process is; then return which.
+        """Try to become the node. Return None on success, or the error that names the current holder.
 
-        A process that was forked from the node never takes its place: it cannot open the database.
+        A process that was forked from the node never takes over, because it cannot open the database.
         """
         if self.config.data is not None:
             if not can_open():
@@ -273,11 +277,11 @@ class SharedNode(node.Node):
 
     @property
     def _note(self) -> str:
-        """What processes with one folder must have in common, since each may become the node."""
+        """The settings that all processes on one folder must share, since any of them may become the node."""
         return f"listen={self.config.listen} http={self.config.http or None}"
 
     async def _succeed(self) -> None:
-        """Be the node as soon as the process that is it has ended."""
+        """Wait for the holder to exit, then become the node."""
         said = ""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
@@ -287,13 +291,13 @@ class SharedNode(node.Node):
                 if await self._try_to_enter() is None:
                     break
             except Exception as error:
-                # Another process may do better, and so may this one: a port is free a little later.
+                # Release the folder and retry. Another process may succeed, or a busy port may become free.
                 await self._close()
                 if str(error) != said:
                     said = str(error)
                     trace = None if isinstance(error, RaftoralError) else error
                     log.error("this process cannot take over the node: %s", said, exc_info=trace)  # noqa: TRY400
-        # Calls that are under way go on by the socket, which is that of this process now.
+        # Calls in flight continue through the socket, which this process now serves.
         self._asks = False
         log.info("this process has taken over node %d", self.id)
 
@@ -303,14 +307,14 @@ class SharedNode(node.Node):
             try:
                 self._local = LocalServer(node.Local(self, workers=True), path)
                 self.url = f"{UNIX}{path}"
-            except UsageError as error:  # Some file systems have no sockets.
+            except UsageError as error:  # Some file systems do not support Unix sockets.
                 log.warning("other processes and commands cannot use this node: %s", error)
         return await super()._serve()
 
     async def stop(self) -> None:
-        """See `raftoral.runtime.node.Node.stop`. A process that only calls the node returns at once."""
+        """See `raftoral.runtime.node.Node.stop`. In a process that only calls the node, this returns immediately."""
         if self._process != os.getpid():
-            return  # In a forked process nothing is left to stop.
+            return  # A forked child has nothing to stop.
         successor, self._successor = self._successor, None
         if successor is not None:
             successor.cancel()
@@ -361,7 +365,7 @@ class SharedNode(node.Node):
 
     @property
     def _asked(self) -> Holder | None:
-        """The process to ask, if this one is not the node."""
+        """The holder to forward calls to, or None if this process is the node."""
         return self._holder if self._asks and self._process == os.getpid() else None
 
     @property
@@ -371,7 +375,7 @@ class SharedNode(node.Node):
     async def schemas(self) -> list[Schemas]:
         """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them.
 
-        A process that is not the node knows those of its own workflows.
+        A process that is not the node returns the schemas of its own registered workflows.
         """
         if self._asked is None:
             return await super().schemas()

@@ -1,9 +1,8 @@
-"""The command line: `raftoral`.
+"""The entry point of the `raftoral` command.
 
-Exit codes: 0 done, 1 failed, 2 called wrongly, 3 there is no such thing, 4 in conflict with what
-there is, 5 not now: try again.
+Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict, 5 unavailable (try again).
 
-Everything is imported when a command needs it, so that `raftoral --help` answers at once.
+Modules are imported only when a command needs them, which keeps `raftoral --help` fast.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
 __all__ = ["main"]
 
 GRACE_S = 1.0
-"""How long cancelled activities may keep the process of a node that stops."""
+"""How long a stopping node's process waits for cancelled activities before it exits anyway."""
 
 CUT_OFF = "raftoral: the stop took longer than its grace; activities that still run are cut off"
 
@@ -28,10 +27,10 @@ def main(
     defaults: Mapping[str, Mapping[str, object]] | None = None,
     ends_process: bool = False,
 ) -> int:
-    """Run one command and return its exit code; errors are one message on stderr.
+    """Run one command and return its exit code. Errors are printed to stderr, without a traceback.
 
-    ``defaults`` replace those of the commands' parameters. Without ``argv``, or with ``ends_process``, the caller
-    exits afterwards.
+    ``defaults`` overrides the default values of the commands' parameters. If ``argv`` is None or ``ends_process``
+    is true, the caller must exit the process afterwards.
     """
     import gc
     import os
@@ -47,23 +46,23 @@ def main(
         if not sys.stdout.closed:  # the language server closes it
             sys.stdout.flush()
     except BrokenPipeError:
-        # The reader of our output has closed the pipe; the interpreter must not complain at exit.
+        # The reader closed the pipe. Redirect stdout so that the final flush at exit does not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     finally:
-        gc.enable()  # see `cli.sources`
+        gc.enable()  # `cli.sources` disables it
     if argv is None or ends_process:
         _leave_threads(code)
-        # The process ends, and with it all that it made: the interpreter's last look for garbage
-        # would take a tenth of a short command.
+        # The process is about to exit. Skip the interpreter's final garbage collection, which would add a tenth
+        # to the time of a short command.
         gc.freeze()
     return code
 
 
 def _leave_threads(code: int) -> None:
-    """End this process though activities in threads go on: their outcome is not used.
+    """Exit the process if activity threads are still running after `GRACE_S`.
 
-    Python would wait for them, and so would the operator who stops the node.
+    Their results would be discarded anyway, and Python would block the shutdown until they finish.
     """
     import os
     import threading
@@ -140,7 +139,7 @@ def _exit_code(error: Exception) -> int:
 
 
 def _unexpected(error: Exception) -> int:
-    """Say what happened in one line; the traceback is shown on request."""
+    """Report an unexpected exception in one line; add the traceback if RAFTORAL_LOG is debug."""
     import os
     import traceback
 

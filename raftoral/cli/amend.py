@@ -1,4 +1,4 @@
-"""`amend`: replaces the code of a deployed version, if the histories of its live runs fit it."""
+"""The `amend` command: replace the code of a deployed version after replaying its live runs."""
 
 from __future__ import annotations
 
@@ -38,9 +38,10 @@ def amend(
 ) -> None:
     """Correct the code of a deployed version.
 
-    Its parked runs then continue. Live runs that do not replay on new `.rwf` source keep the old one, and are
-    listed. A process has only one code for a Python version, so every live run must replay on it, or nothing
-    is changed; restart the nodes with it, before or after this.
+    Its parked runs then continue. For `.rwf` workflows, live runs that do not replay on the new source keep the
+    old source and are listed. A process can load only one implementation of a Python version, so every live run
+    must replay on the new code, or nothing is changed. Restart the nodes with the new Python code, before or
+    after this command.
     """
     pairs = list(_read(file))
     with client(node) as http:
@@ -63,7 +64,7 @@ def amend(
 
 
 def _read(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:
-    """Yield the workflows of a file: the code to replay on, and the definition to store."""
+    """Yield (code to replay on, definition to store) for each workflow in a file."""
     if file.endswith(".rwf"):
         from raftoral.cli.candidates import candidates_of
 
@@ -78,7 +79,10 @@ def _read(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definiti
 
 
 def _compared(http: Client, code: Any, definition: Definition, *, other_undo: bool) -> int:
-    """Return how many live runs fit the code; exit if one does not, and cannot keep its old code."""
+    """Replay the live runs on ``code`` and return how many are compatible.
+
+    Exits with 1 if a run is incompatible and cannot keep its old code.
+    """
     from raftoral.cli.compatibility import live_histories, shapes
 
     histories = live_histories(http, definition.name, definition.version)

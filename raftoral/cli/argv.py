@@ -1,4 +1,7 @@
-"""Assigns the words of a command line, finished or not, to a command and its parameters. Converts and runs nothing."""
+"""Match the words of a possibly incomplete command line to a command and its parameters.
+
+Used for shell completion and for usage checks. No value is converted, and no command is run.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,9 @@ if TYPE_CHECKING:
 class Line:
     """A scanned command line.
 
-    ``name`` is that of the ``command``, such as ``versions show``. ``given`` has the words for each parameter, by an
-    option's first flag or an argument's name. ``pending`` is an option that still lacks its value.
+    ``name`` is the full name of ``command``, such as ``versions show``. ``given`` maps each parameter (an
+    option's first flag, or an argument's name) to its values. ``pending`` is the option that still needs a value,
+    if any.
     """
 
     def __init__(self, command: Any) -> None:
@@ -23,7 +27,7 @@ class Line:
         self.options_ended = False
 
     def options(self) -> dict[str, Any]:
-        """Return the options of the command by each of their flags."""
+        """Return a mapping from each flag of the command to its option."""
         return {
             flag: param
             for param in self.command.params
@@ -32,7 +36,7 @@ class Line:
         }
 
     def expected(self) -> Any:
-        """Return the parameter that a word other than an option would go to, or None."""
+        """Return the parameter that would receive the next non-option word, or None."""
         free = (
             param
             for param in self.command.params
@@ -42,7 +46,7 @@ class Line:
         return self.pending or next(free, None)
 
     def add(self, word: str) -> None:
-        """Take the next word. Unknown ones are skipped: the parser reports them."""
+        """Consume the next word. Unknown words are skipped; the real parser reports them."""
         if self.pending or self.options_ended or word == "-" or not word.startswith("-"):
             if word in getattr(self.command, "commands", ()) and not self.pending:
                 self.command, self.name = self.command.commands[word], f"{self.name} {word}".strip()
@@ -55,13 +59,13 @@ class Line:
         elif word.startswith("--"):
             flag, equals, value = word.partition("=")
             self._option(flag, value if equals else None)
-        else:  # Short options may be joined, and the last may have its value attached: -wi{}
+        else:  # Short options can be combined, and the last can have its value attached: -wi{}
             for at, letter in enumerate(word[1:], 2):
                 if self._option(f"-{letter}", word[at:] or None):
                     break
 
     def _option(self, flag: str, value: str | None) -> bool:
-        """Take an option; return False if it is a flag, which has no value."""
+        """Consume an option. Return False if it is a known boolean flag, which takes no value."""
         param = self.options().get(flag)
         if param is None:
             return True
@@ -79,7 +83,7 @@ class Line:
 
 
 def scan(root: Any, words: Iterable[str]) -> Line:
-    """Return what the words after the program's name mean to the root command."""
+    """Scan ``words``, the arguments after the program name, starting at the ``root`` command."""
     line = Line(root)
     for word in words:
         line.add(word)

@@ -1,4 +1,4 @@
-"""`backup`, `restore`, `recover`: the ways back when a cluster is lost."""
+"""The `backup`, `restore` and `recover` commands, for disaster recovery."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ _PARKS = (
 def backup(file: File, node: Url = DEFAULT_URL) -> None:
     """Back up the running cluster to a new file.
 
-    The backup is a consistent snapshot. It contains all inputs and results of the runs and the tokens of
-    callbacks, so only you can read the file. An existing file is never replaced.
+    The backup is a consistent snapshot. It contains all run inputs, results and callback tokens, so the file is
+    readable only by you. An existing file is never overwritten.
     """
     from raftoral.errors import StorageFailed, Unavailable
     from raftoral.system import sync_file
@@ -75,7 +75,7 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
 
 
 def _check(file: Path) -> int:
-    """Read a backup to its end; return how many groups it has."""
+    """Verify a backup by reading all of it, and return the number of groups."""
     with _reading(file, "checking") as reader:
         count = 0
         for _, chunks in reader.groups():
@@ -87,7 +87,7 @@ def _check(file: Path) -> int:
 
 @contextmanager
 def _reading(file: Path, doing: str) -> Iterator[BackupReader]:
-    """Open a backup, which may be a pipe, and show how much of it is read."""
+    """Open a backup, which may be a pipe, and show the progress of reading it."""
     from raftoral.storage.backup import BackupReader
 
     try:
@@ -99,7 +99,7 @@ def _reading(file: Path, doing: str) -> Iterator[BackupReader]:
 
 
 class _Counted:
-    """A file that reports how many bytes are read."""
+    """A file wrapper that passes the size of each read to a callback."""
 
     def __init__(self, file: BinaryIO, advance: Callable[[int], None]) -> None:
         self._file, self._advance = file, advance
@@ -112,7 +112,7 @@ class _Counted:
 
 @contextmanager
 def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """Yield a function that counts bytes; on a terminal, a line on stderr shows them until the end."""
+    """Yield a callback that advances a progress bar by a number of bytes. The bar needs a terminal on stderr."""
     if not sys.stderr.isatty():
         yield lambda _: None
         return
@@ -129,8 +129,8 @@ def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
 def restore(file: File, data: NewData, name: Name = "") -> None:
     """Create a new cluster from a backup.
 
-    This creates the data folder of its first node. Runs, results, schedules and definitions are as they were.
-    Other nodes join it with empty data folders.
+    This creates the data folder of the cluster's first node, with the runs, results, schedules and definitions of
+    the backup. Other nodes join with empty data folders.
     """
     from raftoral.errors import CorruptionError, PeerError
     from raftoral.runtime.backup.rebootstrap import make_folder
@@ -138,7 +138,7 @@ def restore(file: File, data: NewData, name: Name = "") -> None:
     with _reading(file, "restoring") as reader:
         try:
             identity = make_folder(data, reader.groups(), name)
-        except PeerError:  # A damaged chunk is met before the checksum at the end.
+        except PeerError:  # A damaged chunk fails to decode before the final checksum is reached.
             raise CorruptionError(f"the backup {file} is damaged; use another one") from None
     print(f"{data} has the state of cluster {reader.head.cluster} at {_time(reader.head.at)}")
     print(_PARKS.format("Live runs"))
@@ -165,8 +165,8 @@ def recover(
 ) -> None:
     """Recover from the loss of a majority of the nodes.
 
-    This first shows what is left and what may be lost, and changes nothing. With --force-new-cluster, the folder
-    becomes that of the first node of a new cluster. Stop all nodes of the old one before.
+    By default this only reports what survived and what may be lost. With --force-new-cluster, it converts the
+    data folder into the first node of a new cluster. Stop all nodes of the old cluster first.
     """
     from raftoral.runtime.backup.rebootstrap import check_free
     from raftoral.runtime.backup.recovery import Recovery
@@ -196,7 +196,7 @@ def recover(
 
 
 def _left(found: Found) -> str:
-    """Say what is left of a group, and what may be lost."""
+    """Return a line that describes what survived of a group and what may be lost."""
     if found.folder is None:
         return f"group {found.group}: no folder has it, so ALL ITS RUNS ARE LOST"
     left = f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "

@@ -1,4 +1,4 @@
-"""`count`, and `bulk`: one operation for all runs that fit a filter."""
+"""The `count` and `bulk` commands, which act on all runs that match a filter."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def count(
 
 @app.command()
 def retry(where: Where, yes: Yes = False, dry_run: DryRun = False, node: Url = DEFAULT_URL) -> None:
-    """Retry runs that did not complete. Repeating it retries only those that have failed again."""
+    """Retry runs that did not complete. Repeating the command retries only runs that failed again."""
     ended = ("failed", "cancelled", "terminated")
     _each(
         "retry",
@@ -83,7 +83,7 @@ def cancel(
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Cancel live runs. You can repeat it."""
+    """Cancel live runs. Safe to repeat."""
 
     def do(http: Client, run: RunView) -> None:
         http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}")
@@ -126,7 +126,7 @@ def migrate(
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Migrate live runs to another version, if their histories replay on it. You can repeat it."""
+    """Migrate live runs to another version, if their histories replay on it. Safe to repeat."""
     _each(
         "migrate",
         where,
@@ -147,7 +147,10 @@ def _each(
     node: str,
     do: Callable[[Client, RunView], object],
 ) -> None:
-    """Show which runs are affected, ask, and change exactly those; exit with 1 if one could not be changed."""
+    """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
+
+    Exits with 1 if the action fails for any run.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from raftoral.cli import render

@@ -1,6 +1,6 @@
-"""Where the command line keeps the parser's tables between two commands: the user's cache folder.
+"""Cache the parser tables in the user's cache folder, so that later commands start faster.
 
-A cache does its best: what cannot be read or written is done without.
+The cache is best-effort: read and write errors are ignored.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ KEPT: Final = 4
 
 
 class Folder:
-    """Bytes by name in one folder; a file appears whole or not at all."""
+    """A cache that stores each entry as a file in one folder."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def read(self, name: str) -> bytes | None:
-        """Return the bytes of a file, or None."""
+        """Return the contents of an entry, or None if it cannot be read."""
         try:
             return (self._path / name).read_bytes()
         except OSError:
             return None
 
     def write(self, name: str, data: bytes) -> None:
-        """Write a file, and put it in place when it is whole."""
+        """Write an entry atomically."""
         try:
             self._path.mkdir(parents=True, exist_ok=True, mode=0o700)
             handle, made = tempfile.mkstemp(dir=self._path, prefix=".new-")
@@ -42,19 +42,19 @@ class Folder:
             Path(made).unlink(missing_ok=True)
 
     def _forget(self, kind: str) -> None:
-        """Remove all but the newest files of a kind: those of grammars that are gone."""
+        """Delete all but the `KEPT` newest files of a kind. Older files belong to earlier grammars."""
         files = sorted(self._path.glob(f"{kind}-*"), key=lambda path: path.stat().st_mtime)
         for path in files[:-KEPT]:
             path.unlink(missing_ok=True)
 
 
 def keep_tables() -> None:
-    """Let the parser's tables be kept in ``$XDG_CACHE_HOME/raftoral``, or ``~/.cache/raftoral``."""
+    """Cache the parser tables in ``$XDG_CACHE_HOME/raftoral``, or else in ``~/.cache/raftoral``."""
     from raftoral.lang.grammar import keep_tables
 
     base = os.environ.get("XDG_CACHE_HOME")
     try:
         folder = Path(base) if base else Path.home() / ".cache"
-    except RuntimeError:  # there is no home
+    except RuntimeError:  # the user has no home directory
         return
     keep_tables(Folder(folder / "raftoral"))

@@ -1,4 +1,4 @@
-"""Canary deploys on the command line: the options for a share, and `versions compare`."""
+"""The options for canary deploys, and the `versions compare` command."""
 
 from __future__ import annotations
 
@@ -72,9 +72,10 @@ def compare(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Compare the runs of a version with those of the one before.
+    """Compare the runs of a version with those of the previous version.
 
-    Only runs count that started since its share was set. Parked runs count as failed. Exit code 0: within the limit, or there is none; 1: beyond it; 5: too early.
+    Only runs that started after its share was set are counted. Parked runs count as failed. Exit code 0: within
+    the failure limit, or no limit is set; 1: above the limit; 5: too few runs to judge.
     """
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line
@@ -122,7 +123,7 @@ def _failures(view: ComparisonView) -> Iterator[str]:
 
 
 def name_and_version(text: str) -> tuple[str, int]:
-    """Return the parts of ``order@2``; exit if it is written otherwise."""
+    """Parse a string such as ``order@2`` into name and version. Exits with 2 if it is malformed."""
     name, _, number = text.rpartition("@")
     if not name or not (number.isascii() and number.isdecimal() and len(number) < 10):
         refuse(f"a version is written as NAME@VERSION, such as order@2, not {text!r}")

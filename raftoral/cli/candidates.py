@@ -1,4 +1,4 @@
-"""Which versions some files hold: `.rwf` texts, Python registries and bundles."""
+"""Load the workflow versions to deploy from `.rwf` files, Python registries and bundles."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 
 
 class Candidate(NamedTuple):
-    """A version that is to be deployed, and its code: the definition itself, or a Python workflow.
+    """A version to deploy, with the code to replay histories on.
 
-    A bundle does not have the code of Python workflows.
+    ``code`` is the definition itself for `.rwf`, and the `Workflow` for Python. It is None for a Python workflow
+    from a bundle, because bundles contain no runnable Python code.
     """
 
     definition: Definition
@@ -29,7 +30,7 @@ class Candidate(NamedTuple):
 
 
 def candidates_of(files: Sequence[str]) -> list[Candidate]:
-    """Return the workflows of all files; exit if one has a mistake, or if a test in it fails."""
+    """Return the workflows of all files. Exits with 1 if a file has errors or a failing test."""
     from raftoral.registry.bundles import SUFFIX
 
     found: list[Candidate] = []
@@ -63,7 +64,7 @@ def _bundle(path: str) -> Bundle:
 
 
 def signed(files: Sequence[str]) -> bytes:
-    """Return the signature that a bundle brings; it is for the bundle alone."""
+    """Return the signature of the bundle if ``files`` is exactly one bundle, else empty bytes."""
     from raftoral.registry.bundles import SUFFIX
 
     return _bundle(files[0]).signature if len(files) == 1 and files[0].endswith(SUFFIX) else b""
@@ -81,7 +82,7 @@ def _registered(spec: str) -> list[Candidate]:
 
 
 def _compiled(path: Path) -> list[Candidate] | None:
-    """Return the workflows of a `.rwf` file; None if it has a mistake or a test fails, which is shown."""
+    """Compile and test a `.rwf` file and return its workflows. On failure, print the errors and return None."""
     from raftoral.cli.testing import tested
     from raftoral.lang.compile import compile_source
     from raftoral.lang.render import render_all
@@ -103,7 +104,7 @@ def _compiled(path: Path) -> list[Candidate] | None:
 
 
 def text_of(path: Path) -> str:
-    """Return the text of a `.rwf` file with what it imports; exit if it is not such a file."""
+    """Return the source of a `.rwf` file, including its imports. Exits with 2 if it is Python or unreadable."""
     if path.suffix == ".py":
         refuse(
             f"{path} is Python: such workflows are deployed by the nodes that have the code. "

@@ -1,4 +1,4 @@
-"""`certs`: the certificates that nodes of different machines talk with."""
+"""The `certs` commands: create and revoke TLS certificates, and create deployment signing keys."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def issue(
     ] = None,
     force: Force = False,
 ) -> None:
-    """Create key and certificate of one node. Copy their folder to that node."""
+    """Create the key and certificate for a node. Copy the resulting folder to that node."""
     from datetime import UTC, datetime
 
     from raftoral.errors import UsageError
@@ -122,7 +122,7 @@ def revoke(
 ) -> None:
     """Revoke the certificate of a node or a client permanently.
 
-    A node that still uses it loses its connections, so give it a new one first.
+    A node that still uses the certificate loses its connections, so issue a new one first.
     """
     from raftoral.cli.tokens import report
     from raftoral.security.certificates import inspect

@@ -1,4 +1,4 @@
-"""`check`: everything that is wrong with `.rwf` files, and how long a history can become."""
+"""The `check` command: report the diagnostics of `.rwf` files and the maximum length of their histories."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Format(Enum):
-    """How the findings are printed."""
+    """The output format."""
 
     TEXT = "text"
     JSON = "json"
@@ -32,7 +32,7 @@ class Format(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """What was found in one file."""
+    """The result of checking one file."""
 
     source: Source
     diagnostics: tuple[Diagnostic, ...]
@@ -55,9 +55,9 @@ def check(
 ) -> None:
     """Check `.rwf` files, and show how long histories can be.
 
-    It reports all errors at once, each with its location and a fix. --with imports the
-    application and compares the signatures of its activities with what the files declare. Exit code
-    0: no errors (there may be warnings); 1: errors.
+    Reports all errors, each with its location and a suggested fix. --with imports the application and compares
+    the signatures of its activities with the declarations in the files. Exit code 0: no errors (there may be
+    warnings); 1: errors.
     """
     registry = _registry(app)
     found = [_checked(source, registry, fix=fix) for source in sources(paths)]
@@ -103,7 +103,7 @@ def _checked(source: Source, registry: Registry | None, *, fix: bool) -> Checked
 
 
 def _mended(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:
-    """Make the safe changes of a file, and write it if there are any."""
+    """Apply the unambiguous fixes and rewrite the file. Return the new source and the number of fixes."""
     from raftoral.lang.fixing import mended
     from raftoral.lang.read import read
 
@@ -115,7 +115,7 @@ def _mended(source: Source, load: Callable[[str], Source | None]) -> tuple[Sourc
     return clean, len(done)
 
 
-# ------------------------------------------------------------------ what is printed
+# ------------------------------------------------------------------ output
 def _print_text(found: Sequence[Checked]) -> None:
     from raftoral.cli import render
     from raftoral.lang.check.size import largest

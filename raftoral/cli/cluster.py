@@ -1,4 +1,4 @@
-"""`status`, `doctor`, `groups`, `replicas`, `upgrade`, `version`: what a cluster looks like, and what is wrong with it."""
+"""The cluster commands: `status`, `doctor`, `groups`, `replicas`, `upgrade` and `version`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 FEW: Final = 8
-"""So many groups are always shown one by one."""
+"""Healthy groups are listed individually up to this number, and summarized above it."""
 
 
 def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
@@ -51,7 +51,7 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Diagnose the cluster and suggest fixes.
 
-    Exit code 0: all is well (there may be notes); 1: there is an error or a warning, or no node responds.
+    Exit code 0: healthy (there may be notes); 1: there is an error or a warning, or no node responds.
     """
     from raftoral.errors import Unavailable
 
@@ -126,8 +126,9 @@ def replicas(
 ) -> None:
     """Show or change how many copies each group has: 3 or 5.
 
-    Three survive one failure, five survive two. The groups change a few at a time while runs continue. The command waits for that, as far as the nodes that
-    are up can do it. If you interrupt it, the change continues.
+    Three replicas survive one failure, five survive two. The groups are resized a few at a time while runs
+    continue. The command waits until the live nodes have made all the changes they can. If you interrupt it, the
+    resizing continues.
     """
     with client(node) as http:
         if count is not None:
@@ -151,7 +152,7 @@ def replicas(
 
 
 def _resizing(view: ClusterView) -> int:
-    """Return how many groups have too many voters, or too few although a node that is up could vote there."""
+    """Count the groups that have too many voters, or too few although a live node could be added."""
     up = {each.id for each in view.nodes if each.alive and not each.leaving}
     voting = {*view.groups[0].meant} | {node for each in view.groups for node in each.meant}
     return sum(
@@ -199,7 +200,7 @@ def upgrade(finish: Finish = False, node: Url = DEFAULT_URL, as_json: AsJson = F
 
 
 def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
-    """Print one line a group; where there are many, only of those that a person should look at."""
+    """Print one row per group. If there are many healthy groups, summarize them unless ``every`` is set."""
     from raftoral.cli import render
 
     complete = [each for each in views if each.id and _is_complete(each)]
@@ -244,7 +245,7 @@ def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
 
 
 def _is_complete(group: GroupView) -> bool:
-    """Tell whether a group has the members that it is meant to have, and a leader if that is known."""
+    """Return whether a group has exactly its planned members and, if its state is known, a leader."""
     has_members = sorted(group.members) == group.meant and not group.learners
     return has_members and bool(group.leader or not group.term)
 

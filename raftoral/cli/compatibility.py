@@ -1,6 +1,6 @@
-"""Whether live runs could go on with other code: their histories are replayed, and equal ones are shown once.
+"""Check whether runs are compatible with new code by replaying their histories on it.
 
-Only histories are read; nothing in the cluster changes.
+Runs with the same sequence of steps and the same outcome are reported together. The cluster is not modified.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ ENDED: Final = 10
 PAGE: Final = 200
 SAID_ABOVE_S: Final = 5.0
 LONGEST_S: Final = 5.0
-"""How long code may compute between two steps."""
+"""How long workflow code may compute between two steps before the watchdog interrupts it."""
 
 
 class Shape(NamedTuple):
-    """Live runs that have come to the same step on the same way; ``example`` is the id of one.
+    """Runs of one version whose histories have the same sequence of steps, and their replay result.
 
-    ``misfit`` says where the code leaves that run's history, as lines; empty if it repeats it.
-    With ``other_undo`` it repeats it, but would undo a completed step in another way.
+    ``example`` is the id of one of the runs. ``misfit`` describes, as lines, where the code diverges from that
+    run's history; it is empty if the code is compatible. ``other_undo`` means that the history replays, but the
+    code would compensate a completed step differently.
     """
 
     version: int
@@ -43,19 +44,19 @@ class Shape(NamedTuple):
     encrypted: bool = False
 
     def view(self, kind: str = "live") -> CheckView:
-        """Return the result as a view; ``kind`` is live or ended."""
+        """Return the result as a view. ``kind`` is "live" or "ended"."""
         from raftoral.runtime.views import CheckView
 
         head = kind, self.version, self.example, self.runs, self.steps
         return CheckView(*head, not self.misfit, "".join(self.misfit[:1]))
 
     def line(self) -> str:
-        """Return what people read: which runs, and where the code leaves their history."""
+        """Return a one-line summary of the runs, and of where the code diverges from their history."""
         return self.view().summary
 
 
 def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
-    """Yield all runs with one of these statuses; the filters are those of `Client.list`."""
+    """Yield all runs that have one of ``statuses``. ``filters`` are passed to `Client.list`."""
     for status in statuses:
         after = None
         while True:
@@ -69,9 +70,10 @@ def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[
 def live_histories(
     http: Client, name: str, version: int | None = None, *, sample: bool = False
 ) -> Iterator[tuple[HistoryView, int]]:
-    """Yield the histories of all live runs of a workflow, each with how many runs it stands for.
+    """Yield (history, number of runs it represents) for the live runs of a workflow.
 
-    That is one, or with ``sample`` all that have equally many events and wait for the same.
+    The number is 1 unless ``sample`` is set. Then one history represents all runs that have the same version,
+    event count and ``waiting_for``.
     """
     from raftoral.cli import render
     from raftoral.errors import ResultExpired, UnknownRun
@@ -86,7 +88,7 @@ def live_histories(
         try:
             yield http.history(group[0].id), len(group)
         except (ResultExpired, UnknownRun):
-            continue  # It has ended and was forgotten meanwhile.
+            continue  # The run has finished and been deleted since it was listed.
     took = time.monotonic() - began
     if len(alike) < len(runs):
         tell(
@@ -97,7 +99,7 @@ def live_histories(
 
 
 def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]]:
-    """Yield the histories of the last runs of a workflow that have completed or failed, if the caller may read them."""
+    """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
     from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
 
     for run in [*http.list("completed", name, ENDED), *http.list("failed", name, ENDED)]:
@@ -108,9 +110,9 @@ def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]
 def shapes(
     histories: Iterable[tuple[HistoryView, int]], code: Code, *, other_undo: bool = False
 ) -> list[Shape]:
-    """Replay histories on ``code``; return what came of them, those that do not fit first.
+    """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
-    Code does not fit either if it would undo a completed step in another way; ``other_undo`` accepts that.
+    Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
     """
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.watchdog import Watchdog

@@ -1,7 +1,7 @@
-"""`completion`: shell scripts that call `raftoral __complete`, and the candidates that it prints.
+"""Shell completion: the scripts that `completion` prints, and `raftoral __complete`, which they call.
 
-Typer's own completion is not used: its zsh script evaluates the candidates, which here include ids that others chose,
-and its bash script needs bash 4.4 and breaks at the `:` and `@` in ids.
+Typer's completion is not used. Its zsh script evaluates the candidates, which here include untrusted ids, and its
+bash script needs bash 4.4 and splits ids at `:` and `@`.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
 
 Candidates = dict[str, str]
-"""Words, each with a description."""
+"""Maps each candidate word to its description."""
 
 TIMEOUT_S: Final = 2.0
 RUNS_MAX: Final = 200
 
 
 class Shell(StrEnum):
-    """The shells that have a script."""
+    """The supported shells."""
 
     BASH = "bash"
     ZSH = "zsh"
@@ -81,19 +81,22 @@ def completion(
 ) -> None:
     """Print the completion script for bash, zsh or fish.
 
-    It completes commands and options, and gets workflows, versions, run ids, signals, schedules, queues and nodes
-    from the node. To enable it, add the line for your shell:
+    It completes commands and options, and fetches workflows, versions, run ids, signals, schedules, queues and
+    nodes from the node. To enable it, add the line for your shell:
 
     \b
     ~/.bashrc                   eval "$(raftoral completion bash)"
     ~/.zshrc, after compinit    eval "$(raftoral completion zsh)"
     ~/.config/fish/config.fish  raftoral completion fish | source
-    """  # noqa: D301 - the backspace keeps the lines apart
+    """  # noqa: D301 - click does not rewrap a paragraph that starts with \b
     print(_SCRIPTS[shell])
 
 
 def complete(shell: str, words: Sequence[str]) -> None:
-    """Print the candidates for the last of ``words``; bash passes its line, and the part that it will replace."""
+    """Print the candidates for the last of ``words``.
+
+    For bash, ``words`` is instead the whole line, followed by the part of it that bash will replace.
+    """
     if shell == Shell.BASH:
         (_, *typed), quote = _split(words[0])
         current = typed[-1] if typed else ""
@@ -112,7 +115,7 @@ def complete(shell: str, words: Sequence[str]) -> None:
 
 
 def _split(line: str) -> tuple[list[str], str]:
-    """Return the words of an unfinished line, the last of which may be empty, and the quote that is still open."""
+    """Split an incomplete line. Return its words (the last may be empty) and the unclosed quote, if any."""
     for quote in ("", "'", '"'):
         with suppress(ValueError):
             *words, last = shlex.split(f"{line}x{quote}")
@@ -121,14 +124,14 @@ def _split(line: str) -> tuple[list[str], str]:
 
 
 def _escaped(word: str, quote: str) -> str:
-    """Return a word as bash must see it inside ``quote``, or outside quotes."""
+    """Escape a word for bash, for use inside ``quote``, or unquoted if ``quote`` is empty."""
     if quote == "'":
         return word.replace("'", "'\\''")
     return re.sub(r'[$`"\\]' if quote else r"[^\w@%+=:,./-]", r"\\\g<0>", word)
 
 
 def candidates(words: Sequence[str]) -> Candidates:
-    """Return what the last of ``words`` can become; for ``--option=value`` only the values."""
+    """Return the completions of the last of ``words``. For ``--option=value``, return only the values."""
     *before, current = words or [""]
     if current.startswith("--") and "=" in current:
         flag, _, current = current.partition("=")
@@ -164,7 +167,7 @@ def _values(line: Line, param: Any, current: str) -> Candidates:
 
     given = line.given.get("--node", [os.environ.get("RAFTORAL_NODE", "")])[-1]
     url = node_url(given or DEFAULT_URL, is_default=not given)
-    # Without a node, or without the permission, there is nothing to offer.
+    # Offer no candidates if the node is unreachable or denies access.
     with suppress(RaftoralError), Client(url, timeout=TIMEOUT_S, patience=0) as client:
         return source(client, line, current)
     return {}
@@ -182,7 +185,7 @@ def _fixed(option: str) -> Sequence[str]:
     }.get(option, ())
 
 
-# ------------------------------------------------------------------ what a node knows
+# ------------------------------------------------------------------ candidates fetched from a node
 def _runs(client: Client, _: Line, current: str) -> Candidates:
     from raftoral.convert import to_json
 

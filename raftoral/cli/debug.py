@@ -1,4 +1,4 @@
-"""`repl`, `debug` and `dap` start the debugger; `demo` is a program of its own too."""
+"""The debugger commands `repl`, `debug` and `dap`, and the `demo` command."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ App = Annotated[
 
 
 class Format(Enum):
-    """How the outcome of a script is printed."""
+    """The output format for the results of a script."""
 
     TEXT = "text"
     TAP = "tap"
@@ -75,8 +75,8 @@ def repl(
 ) -> None:
     """Try and debug a workflow or a run: step forwards and back.
 
-    A file is reloaded when you save it. Only the command `deploy` changes a cluster, and it asks first. Type `help`
-    for the commands. Exit code 1: nothing could be opened.
+    A file is reloaded when you save it. Only the REPL's `deploy` command changes a cluster, and it prompts first.
+    Type `help` for the commands. Exit code 1: the target could not be opened.
     """
     from raftoral.errors import RaftoralError
     from raftoral_repl.app import Pipe, converse
@@ -119,9 +119,9 @@ def debug(
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Run a script of the debugger, and check what it expects.
+    """Run a debugger script and check its expectations.
 
-    Exit code 1: an `expect` fails; 2: the code does not follow the history; 3: the script or the history is bad.
+    Exit code 1: an `expect` failed; 2: the code diverges from the history; 3: the script or the history is invalid.
     """
     from raftoral.errors import RaftoralError
     from raftoral.textfiles import NotText, read_stdin, read_text
@@ -136,7 +136,7 @@ def debug(
                 str(error) if isinstance(error, RaftoralError) else f"cannot read {script}: {error}"
             )
             raise typer.Exit(BAD_SCRIPT) from None
-        with redirect_stdout(sys.stderr):  # What the user's code prints is no part of the report.
+        with redirect_stdout(sys.stderr):  # Keep the output of user code out of the report.
             done = [*run_script(session, text.splitlines())]
     _report(script, done, output)
     raise typer.Exit(max((each.code for each in done), default=0))

@@ -1,4 +1,4 @@
-"""`deploy`: checks workflows against all that depends on them, and deploys all files or none."""
+"""The `deploy` command: check workflows against their callers, nodes and runs, then deploy all or none."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import DefinitionView
 
 MISFIT_KEPT: Final = 300
-"""How many characters of the reason why runs do not fit are stored."""
+"""The maximum number of characters stored for the reason why runs are incompatible."""
 
 
 class Require(Enum):
-    """Which runs have to fit a new version."""
+    """Which runs must be compatible with a new version."""
 
     NEW_ONLY = "new-only"
     ALL = "all"
@@ -48,10 +48,10 @@ class Require(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What was found about one workflow that is to be deployed.
+    """The results of the checks for one new workflow version.
 
-    ``takes_over_from`` is the version that new runs use now, 0 for none. ``wrong`` are the reasons not to
-    deploy it.
+    ``takes_over_from`` is the version that new runs currently use, or 0. ``wrong`` lists the reasons to refuse
+    the deploy. The field names are keys of the ``--json`` output.
     """
 
     name: str
@@ -64,9 +64,9 @@ class Report:
     ended: list[Shape] = field(default_factory=list)
 
     def kept(self, *, as_fields: bool) -> str:
-        """Return what the cluster keeps of the replays: fields, or text until its upgrade is finished.
+        """Return the replay results to store in the cluster: as fields, or as text until its upgrade is finished.
 
-        A reason may quote values, so that of an encrypted run is left out.
+        The reason for an encrypted run is omitted, because it may quote values.
         """
         views = [
             replace(view, misfit="encrypted" if one.encrypted else view.misfit[:MISFIT_KEPT])
@@ -120,11 +120,11 @@ def deploy(
 ) -> None:
     """Deploy `.rwf` files and Python workflows, all or none.
 
-    Before that, the command runs the tests in the files, compares each workflow with the version that new runs
-    use now, compares its activities with those of all nodes, and replays the live runs on it. Live
-    runs stay on their version in any case. What is deployed already is left as it is. A Python version is a
-    draft until enough nodes have its code. With --percent, new versions start as canaries.
-    Exit code 0: done; 1: refused, nothing is changed; 5: the outcome is unknown, so repeat the command.
+    The command first runs the tests in the files, compares each workflow with the version that new runs currently
+    use, checks its activities against every node, and replays the live runs on it. Live runs always stay on their
+    version. Versions that are already deployed are not changed. A Python version is a draft until enough nodes
+    have its code. With --percent, new versions start as canaries. Exit code 0: success; 1: refused, and nothing
+    changed; 5: the outcome is unknown, so repeat the command.
     """
     if max_failed is not None and percent == 100:
         refuse("--max-failed compares with the version before, so it needs --percent below 100")
@@ -136,7 +136,7 @@ def deploy(
 
     with client_of_all(node) as http:
         if any(each.definition.reach for each in candidates) and (sign or not signature):
-            # Nodes of release 0.3 check the signature against the form that they know.
+            # Nodes of release 0.3 verify the signature against the definition in their own format.
             format_ = http.status().format
             candidates = [
                 c._replace(definition=c.definition.in_format(format_)) for c in candidates
@@ -174,7 +174,7 @@ def deploy(
             against += ["" for _ in old]
             canary = {"percent": percent, "max_failed": max_failed, "min_runs": min_runs}
             views = _deployed(http, [*new, *old], against, note, signature, reports, canary)
-            # An answer may have been lost, and the command came twice.
+            # If a response was lost, the request was resent, and the cluster no longer reports the versions as new.
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
         hints = [*_canary_hints(http, views)] if percent < 100 else []
     if as_json:
@@ -235,7 +235,7 @@ def _deployed(
 
 
 def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[str]:
-    """Yield what became of the share that was asked for, and which callers ignore it."""
+    """Yield lines that report the effective share of each version, and the callers that bypass it."""
     from raftoral.runtime.canary_views import pinned_callers
 
     views = http.definitions()
@@ -253,7 +253,7 @@ def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[
 def _is_known(
     http: Client, known: Mapping[tuple[str, int], DefinitionView], new: Definition
 ) -> bool:
-    """Return whether a version is deployed; exit if it is, with other code."""
+    """Return whether a version is already deployed. Exits with 1 if it is deployed with different code."""
     from raftoral.registry.definition import changed_models, changes
 
     view = known.get((new.name, new.version))
@@ -276,7 +276,7 @@ def _is_known(
 
 
 class _Model(NamedTuple):
-    """A change of a model of ``workflow``; it ``is_live`` if runs of that very version may hold the old form."""
+    """A change to a model of ``workflow``. ``is_live`` if runs of that same version may hold the old form."""
 
     workflow: str
     change: ModelChange
@@ -286,7 +286,7 @@ class _Model(NamedTuple):
 def _models(
     http: Client, known: Mapping[tuple[str, int], DefinitionView], candidates: Sequence[Candidate]
 ) -> list[_Model]:
-    """Compare the models of each workflow with those of its deployed version, or of the one before."""
+    """Compare the models of each Python workflow with its deployed version, or else with the current version."""
     from raftoral.registry.definition import changed_models
 
     found = []
@@ -330,7 +330,7 @@ def _checked(
     all_runs: bool,
     sample: bool,
 ) -> Report:
-    """Compare a workflow with what is deployed, with the nodes and with the live runs."""
+    """Check a new version against the current version, the nodes and the live runs."""
     from raftoral.cli.compatibility import ended_histories, live_histories, shapes
     from raftoral.registry.contracts import is_mismatch
 
@@ -375,7 +375,7 @@ def _warnings(
     candidates: Sequence[Candidate],
     new: Sequence[Candidate],
 ) -> Iterator[str]:
-    """Yield what is wrong with versions that are deployed already, which is no reason to refuse others."""
+    """Yield warnings about versions that are already deployed. They do not block the deploy."""
     from raftoral.cli.compatibility import LIVE
     from raftoral.registry.contracts import is_mismatch
 
@@ -410,7 +410,7 @@ def _warnings(
 
 
 def _differences(old: Definition, new: Definition) -> list[Difference]:
-    """Return what callers notice; of a Python workflow the registry knows the names of its inputs."""
+    """Return the changes that affect callers. For a Python workflow, only the input names are compared."""
     from raftoral.lang.differences import Difference, differences
     from raftoral.lang.verify import decode
     from raftoral.registry.definition import Interface
@@ -425,7 +425,7 @@ def _differences(old: Definition, new: Definition) -> list[Difference]:
 
 
 def _plain(report: Report) -> dict[str, object]:
-    """Return a report as it is printed by ``--json``."""
+    """Convert a report to its ``--json`` form."""
     plain = {each.name: getattr(report, each.name) for each in fields(report)}
     plain["runs"] = [*map(describe, plain.pop("shapes"))]
     plain["ended"] = [*map(describe, report.ended)]
@@ -433,7 +433,7 @@ def _plain(report: Report) -> dict[str, object]:
 
 
 def describe(shape: Shape) -> dict[str, object]:
-    """Return a shape as it is printed by ``--json``."""
+    """Convert a shape to its ``--json`` form."""
     return {
         "version": shape.version,
         "runs": shape.runs,
@@ -445,7 +445,7 @@ def describe(shape: Shape) -> dict[str, object]:
 
 
 def _lines(report: Report) -> Iterator[str]:
-    """Yield what people read about one workflow."""
+    """Yield the lines of a report for the terminal."""
     takes = (
         f"new runs take version {report.takes_over_from} now" if report.takes_over_from else "new"
     )

@@ -1,4 +1,4 @@
-"""Options of `dev` and `repl` that an earlier release offered. They run as today's commands, with a warning."""
+"""Translate deprecated options of `dev` and `repl` into current commands, with a warning."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _OPTIONS: Final = {"dev": ("app", *_NODE_OPTIONS), "repl": ("history", "script")
 
 
 def current(words: list[str]) -> list[str]:
-    """Return a command line of `dev` or `repl` without deprecated options. `repl --script` runs here, and exits."""
+    """Rewrite a `dev` or `repl` command line to replace its deprecated options.
+
+    `repl --script` has no exact replacement, so it is executed here and raises `SystemExit`.
+    """
     command, *rest = words
     names = {word.partition("=")[0] for word in rest}
     used = [f"--{name}" for name in _OPTIONS[command] if f"--{name}" in names]
@@ -33,7 +36,7 @@ def current(words: list[str]) -> list[str]:
 
 
 def _parsed(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
-    """Return the values of some options, and the other words."""
+    """Parse ``options`` from ``words``. Return their values and the remaining words."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in options:
         parser.add_argument(f"--{name}", action="append")
@@ -58,7 +61,7 @@ def _dev(words: list[str], old: str) -> list[str]:
     if old == "dev --app":
         given, rest = _parsed(words, "app")
         return _warn(old, ["dev", given.app, *rest])
-    # These options describe a node of a cluster, which is what `start` runs.
+    # These options configure a cluster node, so translate the command to `start`.
     given, rest = _parsed(words, "data")
     trust = [] if "RAFTORAL_TRUST" in os.environ else ["--trust", "user"]
     return _warn(old, ["start", "--data", given.data or ".raftoral", *trust, *rest])

@@ -1,4 +1,4 @@
-"""`dev`: one node for development, whose workflows are those of the files as they are saved."""
+"""The `dev` command: run a single development node that reloads workflows when their files change."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def dev(
 ) -> None:
     """Start one node for development.
 
-    When you save a file, its workflows have the new code at once, under the same version. Live runs
-    continue with it if their histories replay on it; the others are listed and wait for compatible code.
+    When you save a file, its workflows are reloaded immediately, under the same version. Live runs continue on
+    the new code if their histories replay on it. The other runs are listed, and wait for compatible code.
     """
     host_port(http, "--http")
     texts = [Path(file) for file in files or () if file.endswith(".rwf")]

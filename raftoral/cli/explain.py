@@ -1,4 +1,4 @@
-"""`explain`: what a code means, with a wrong example and the right one."""
+"""The `explain` command: describe a diagnostic code, with a wrong and a right example."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def explain(
 ) -> None:
     """Explain a diagnostic code of the compiler or linter.
 
-    Without one, list them all.
+    Without CODE, list all codes.
     """
     from raftoral.lang.pages import pages
     from raftoral.lint.codes import explanations

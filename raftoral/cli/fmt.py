@@ -1,4 +1,4 @@
-"""`fmt`: gives `.rwf` files their canonical layout."""
+"""The `fmt` command: format `.rwf` files."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ def fmt(
 ) -> None:
     """Format `.rwf` files.
 
-    There are no style options. Deprecated syntax is replaced, with the same meaning. Files are rewritten
-    in place, standard input is formatted to standard output. Exit code 0: done; 1: a file does not parse (it is left unchanged), or
-    --check found something to change.
+    There are no style options. Deprecated syntax is replaced with its current equivalent. Files are rewritten in
+    place; standard input is formatted to standard output. Exit code 0: success; 1: a file has a syntax error (it
+    is left unchanged), or --check found a file that would change.
     """
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.format import format_source, modernized
@@ -41,7 +41,7 @@ def fmt(
         diagnostics = Diagnostics()
         clean = source.clean()
         text = format_source(modernized(clean), diagnostics)
-        # A line that is not finished may parse together with the next one. Joining them would hide that.
+        # An incomplete line may parse together with the next line. Formatting would join them and hide the error.
         reports = diagnostics.all() if text in (None, source.text) else explained(clean).reports
         if text is None or reports:
             print(render_all(reports, clean), file=sys.stderr, end="")

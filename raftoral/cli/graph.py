@@ -1,4 +1,4 @@
-"""`graph`: draws a workflow."""
+"""The `graph` command: draw a workflow as a diagram."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Form(Enum):
-    """What is written."""
+    """The output format."""
 
     MERMAID = "mermaid"
     SVG = "svg"
@@ -65,7 +65,7 @@ def graph(
 
 
 def _workflows(source: Source) -> list[ast.WorkflowDef]:
-    """Return the workflows that a source has the steps of; its mistakes end the command."""
+    """Return the workflows that have a body in ``source``. Exits with 1 on a syntax error."""
     import sys
 
     from raftoral.lang import ast

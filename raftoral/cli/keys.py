@@ -1,4 +1,4 @@
-"""`keys`: the file of keys that values are encrypted with."""
+"""The `keys` commands: manage the key file for encrypting values."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ File = Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")]
 
 @app.command()
 def create(file: File) -> None:
-    """Create the key file of a cluster. The values cannot be read without it, so keep a copy."""
+    """Create the key file for a cluster. Encrypted values cannot be read without it, so keep a copy."""
     try:
         create_ring(file)
     except UsageError as error:
@@ -29,7 +29,7 @@ def create(file: File) -> None:
 
 @app.command()
 def rotate(file: File) -> None:
-    """Add a key for new values. The old keys stay, for the values that are stored."""
+    """Add a key for encrypting new values. The old keys are kept to decrypt stored values."""
     try:
         name = rotate_ring(file)
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""`cancel`, `terminate`, `skip`, `pause`, `resume`, `retry`, `fork`: how runs stop and go on."""
+"""The commands that control a run: `cancel`, `terminate`, `skip`, `pause`, `resume`, `retry` and `fork`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cancel(
 ) -> None:
     """Cancel a run; it may clean up first.
 
-    `Cancelled` is raised at the step where its workflow waits, compensations run, then it ends.
+    `Cancelled` is raised at the step where the workflow is waiting. Compensations run, and then the run ends.
     """
     with client(node) as http:
         http.cancel(run_id, reason=reason, request=request)
@@ -44,9 +44,9 @@ def terminate(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Terminate a run at once.
+    """Terminate a run immediately.
 
-    Its workflow does not clean up, and no compensations run.
+    The workflow does not clean up, and no compensations run.
     """
     with client(node) as http:
         http.terminate(run_id, reason=reason, request=request)
@@ -68,7 +68,7 @@ def skip(
 ) -> None:
     """Skip a compensation that cannot succeed.
 
-    The run continues as if it had completed, so undo the step yourself.
+    The run continues as if the compensation had completed, so you must reverse the step's effects yourself.
     """
     with client(node) as http:
         http.skip(run_id, step, reason=reason, request=request)
@@ -114,9 +114,9 @@ def retry(
 ) -> None:
     """Retry a run that failed, was cancelled or was terminated.
 
-    It keeps the results of completed steps. The step that failed is attempted again, with the same
-    idempotency key, and so are steps that were compensated, with new keys. If a compensation failed, the
-    run continues with that.
+    The results of completed steps are kept. The failed step is attempted again with the same idempotency key.
+    Steps that were compensated are repeated with new keys. If a compensation failed, the run continues with that
+    compensation.
     """
     with client(node) as http:
         generation = http.retry(run_id, new_keys=new_key)

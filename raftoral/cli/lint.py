@@ -1,4 +1,4 @@
-"""`lint`: finds what makes Python workflows unrepeatable, before they run."""
+"""The `lint` command: find nondeterminism in Python workflows by static analysis."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Format(Enum):
-    """How the findings are printed."""
+    """The output format."""
 
     TEXT = "text"
     JSON = "json"
@@ -37,7 +37,7 @@ def lint(
 ) -> None:
     """Check that Python workflows are deterministic.
 
-    Files are only read; MODULE:NAME and FILE.py:NAME are imported. Exits with 1 if there are errors.
+    Files and folders are only parsed; MODULE:NAME and FILE.py:NAME are imported. Exits with 1 if there are errors.
     """
     from raftoral.lint.check import Checked
 
@@ -57,7 +57,7 @@ def lint(
 
 
 def _checked(target: str) -> Checked:
-    """Return what was found in one target, its paths as they are seen from here."""
+    """Lint one target. Paths in the result are relative to the current folder where possible."""
     from raftoral.lang.source import Source
     from raftoral.lint.check import Checked, Report, check_paths, check_workflows
 

@@ -1,4 +1,4 @@
-"""Where log lines go: stderr, one line an event, from the level that RAFTORAL_LOG names."""
+"""Configure logging for the command line: one line per record on stderr, at the level RAFTORAL_LOG."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ LEVELS: Final = ("debug", "info", "warning", "error")
 
 
 class _OneLine(logging.Formatter):
-    """Keeps an event on one line, tracebacks too, so that lines can be counted and shipped.
+    """Formats each record, including its traceback, as one line, so that logs can be counted and shipped.
 
-    A terminal gets the lines of a traceback as they are: a person reads them. Control characters are escaped.
+    On a terminal, tracebacks keep their line breaks for readability. Control characters are escaped.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -38,7 +38,7 @@ class _OneLine(logging.Formatter):
 
 
 class _Json(logging.Formatter):
-    """One JSON object a line, with the fields of the record that have a value."""
+    """Formats each record as one line of JSON, omitting fields that are None."""
 
     def format(self, record: logging.LogRecord) -> str:
         found = {
@@ -57,7 +57,11 @@ class _Json(logging.Formatter):
 
 
 def set_up(default: str) -> None:
-    """Send log lines to stderr, from level RAFTORAL_LOG (debug, info, warning, error) up; RAFTORAL_LOG_FORMAT may be json."""
+    """Send log records to stderr.
+
+    RAFTORAL_LOG sets the level (debug, info, warning or error) and overrides ``default``.
+    RAFTORAL_LOG_FORMAT=json selects JSON lines.
+    """
     wanted = os.environ.get("RAFTORAL_LOG", default).lower()
     level = wanted if wanted in LEVELS else default
     handler = logging.StreamHandler(sys.stderr)
@@ -67,7 +71,7 @@ def set_up(default: str) -> None:
         handler.setFormatter(_Json())
     root = logging.getLogger()
     root.handlers[:] = [handler]
-    root.setLevel(logging.WARNING)  # other libraries speak up only when something is wrong
+    root.setLevel(logging.WARNING)  # for the loggers of other libraries
     logging.getLogger("raftoral").setLevel(level.upper())
     if wanted != level:
         logging.getLogger("raftoral").warning(

@@ -1,4 +1,4 @@
-"""`lsp`: the language server for editors."""
+"""The `lsp` command: run the language server for editors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftoral.cli.options import fail
 def lsp() -> None:
     """Run the language server on standard input and output.
 
-    Speaks the Language Server Protocol; editors start it. Needs pip install 'raftoral[lsp]'.
+    Editors start this command and use the Language Server Protocol with it. Needs pip install 'raftoral[lsp]'.
     """
     try:
         from raftoral.lsp.server import make

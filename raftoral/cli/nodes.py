@@ -1,4 +1,4 @@
-"""`nodes`: which nodes the cluster has, and how one of them leaves."""
+"""The `nodes` commands: list the nodes of the cluster, or remove one."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ Grace = Annotated[
 
 @app.callback(invoke_without_command=True)
 def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
-    """List the nodes of the cluster, or take one out of it."""
+    """List the nodes of the cluster, or remove one."""
     if leaves_to_subcommand(context):
         return
     with client(node) as http:
@@ -66,8 +66,8 @@ def remove(
 ) -> None:
     """Remove a node from the cluster permanently.
 
-    It may be running or not. Other nodes continue its runs, and a spare node replaces it in its groups. You can send this to
-    any node, and safely repeat it.
+    The node does not have to be running. Other nodes take over its runs, and a spare node replaces it in its
+    groups. You can send this command to any node, and it is safe to repeat.
     """
     with client(node) as http:
         views = http.nodes()
@@ -85,7 +85,7 @@ def leave(
 ) -> None:
     """Make the node at --node leave the cluster permanently.
 
-    It lets its activities finish, hands its runs over to other nodes, deletes its data and stops.
+    The node lets its activities finish, hands over its runs to other nodes, deletes its data and stops.
     """
     with client(node) as http:
         views = http.nodes()
@@ -95,7 +95,7 @@ def leave(
 
 
 def _span(given: str | None) -> str | timedelta | None:
-    """A bare number is seconds, as for --stop-grace."""
+    """Interpret a bare number as seconds, as --stop-grace does."""
     if given is not None and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", given):
         return timedelta(seconds=float(given))
     return given
@@ -110,13 +110,13 @@ def _see_off(
     no_wait: bool,
     timeout: float | None,
 ) -> None:
-    """Wait until a node has left, and say what it still has to do meanwhile."""
+    """Wait until a node has left the cluster, printing its progress."""
     called = f"node {leaver.id} ({leaver.name})"
     if no_wait:
         print(f"{called} is leaving the cluster; `raftoral nodes` shows the progress")
         return
     if leaver.this:
-        # It will not be there to say that it has gone.
+        # The leaving node cannot report its own removal, so poll another node.
         others = [each.http for each in views if each.alive and not each.this and each.http]
         if not others:
             print(
@@ -159,7 +159,7 @@ def _wait(url: str, http: Client, leaver: NodeView, timeout: float | None) -> No
 
 
 def table(views: Iterable[NodeView]) -> None:
-    """Print one line a node."""
+    """Print one row per node."""
     from raftoral.cli import render
 
     render.table(
@@ -196,7 +196,7 @@ def table(views: Iterable[NodeView]) -> None:
 
 
 def _print_gaps(views: Iterable[NodeView]) -> None:
-    """Say which nodes have no code, or other code, for a deployed Python workflow."""
+    """Print the nodes whose code for a deployed Python workflow is missing or different."""
     for view in views:
         for why in view.gaps:
             print(f"node {view.id} ({view.name}): {why}")

@@ -1,4 +1,4 @@
-"""Options that several commands share, and how their texts are read."""
+"""Options shared by several commands, parsers for their values, and helpers for reporting errors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ def _or_near(context: typer.Context, param: typer.CallbackParam, url: str) -> st
 
 
 def node_url(url: str, *, is_default: bool) -> str:
-    """Return the URL that was given, else that of the one node in the current folder, if there is one."""
+    """Resolve the value of --node to a URL.
+
+    A data folder resolves to its Unix socket. The default resolves to the socket of the node whose data folder is
+    in the current folder, if there is exactly one such node.
+    """
     from raftoral.transport.unix import nodes_in, socket_of
 
     if not is_default:
@@ -84,13 +88,13 @@ Where = Annotated[
 _LAYOUT = "\n\t"
 
 PATIENCE_S: Final = 30.0
-"""How long a command that must know its outcome asks for it."""
+"""How long a command retries a request when it must learn the outcome."""
 
 RunIdArgument = Annotated[str, typer.Argument(metavar="RUN", help="The id of a run.")]
 
 
 def leaves_to_subcommand(context: typer.Context) -> bool:
-    """Return whether a subcommand follows; an option before it is refused, not lost."""
+    """Return whether a subcommand follows. Exits with 2 if an option precedes it, since it would be ignored."""
     if context.invoked_subcommand is None:
         return False
     for param in context.command.params:
@@ -101,7 +105,7 @@ def leaves_to_subcommand(context: typer.Context) -> bool:
 
 
 def client(url: str) -> Client:
-    """Return a client of the node at ``url``; close it by using it as a context."""
+    """Return a client for the node at ``url``. Use it as a context manager."""
     from raftoral.client.clients import Client
     from raftoral.errors import UsageError
 
@@ -115,20 +119,20 @@ def client(url: str) -> Client:
 
 
 def client_of_all(url: str) -> Client:
-    """Return a client of the node at ``url`` that goes on with the other nodes if that one is lost."""
+    """Return a client for the node at ``url`` that fails over to the other nodes."""
     from raftoral.client.clients import Client
 
     with client(url) as http:
         others = [each.http for each in http.nodes() if each.alive and each.http and not each.this]
     if url.startswith("unix:"):
-        others = []  # They would ask for a token, and perhaps for TLS.
+        others = []  # They would require a token, and perhaps TLS.
     return Client(
         [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=PATIENCE_S
     )
 
 
 def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
-    """Return the signature of definitions; empty without a key."""
+    """Sign ``definitions`` with ``key``. Return empty bytes if there is no key."""
     if key is None:
         return b""
     from raftoral.errors import UsageError
@@ -141,26 +145,29 @@ def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
 
 
 def tell(message: str) -> None:
-    """Print a message on stderr; text from others in it cannot control the terminal."""
+    """Print a message to stderr, escaping control characters that untrusted text may contain."""
     from raftoral.replay.text import visible
 
     print(f"raftoral: {visible(message, keep=_LAYOUT)}", file=sys.stderr)
 
 
 def refuse(message: str) -> NoReturn:
-    """Say that the command was called wrongly, and exit with 2."""
+    """Print a usage error and exit with 2."""
     tell(message)
     raise typer.Exit(2)
 
 
 def fail(message: str) -> NoReturn:
-    """Say what failed, and exit with 1."""
+    """Print an error and exit with 1."""
     tell(message)
     raise typer.Exit(1)
 
 
 def read_text(name: str, option: str, limit: str = "") -> str:
-    """Return the text of the file ``name``, or of standard input for ``-``; ``limit`` says how much is allowed."""
+    """Read the file ``name``, or standard input for ``-``. Exits with 2 if that fails.
+
+    ``limit`` describes the size limit, for the error message.
+    """
     from raftoral import textfiles
 
     try:
@@ -173,7 +180,7 @@ def read_text(name: str, option: str, limit: str = "") -> str:
 
 
 def read_json(text: str, option: str) -> Any:
-    """Return the value of a JSON string, of the file after ``@``, or of standard input for ``-``."""
+    """Parse a JSON option: a literal, ``@FILE``, or ``-`` for standard input. Exits with 2 if it is invalid."""
     import json
 
     from raftoral.codec import VALUE_BYTES_MAX
@@ -200,7 +207,7 @@ def read_json(text: str, option: str) -> Any:
 
 
 def done(text: str, as_json: bool, answer: object = None) -> None:
-    """Say what was done: ``text`` for people, or ``answer`` (none: that it worked) as JSON."""
+    """Report success: print ``text``, or with ``as_json`` the result (by default ``{"ok": true}``)."""
     if not as_json:
         print(text)
         return
@@ -210,12 +217,12 @@ def done(text: str, as_json: bool, answer: object = None) -> None:
 
 
 def moment(text: str | None, option: str) -> datetime | None:
-    """Return the instant that an option says, or how long ago it was (``2h``); None for none."""
+    """Parse an optional timestamp option; see `needed_moment`."""
     return None if text is None else needed_moment(text, option)
 
 
 def needed_moment(text: str, option: str) -> datetime:
-    """Return the instant that an option says; without a zone it is meant in UTC."""
+    """Parse an ISO 8601 timestamp (UTC unless it has a zone), or a duration before now such as ``2h``."""
     from datetime import UTC, datetime
 
     from raftoral.values import parse_span
@@ -232,7 +239,7 @@ def needed_moment(text: str, option: str) -> datetime:
 
 
 def host_port(text: str, option: str) -> tuple[str, int]:
-    """Return the parts of ``HOST:PORT``, the host as it is written; the port is from 0 to 65535."""
+    """Parse ``HOST:PORT`` into the host, exactly as written, and a port from 0 to 65535."""
     from raftoral.errors import UsageError
     from raftoral.transport.addresses import split_address
 
@@ -244,12 +251,12 @@ def host_port(text: str, option: str) -> tuple[str, int]:
 
 
 def split(values: Sequence[str]) -> list[str]:
-    """Return the parts of a repeatable option whose values may also be separated by commas."""
+    """Flatten the values of a repeatable option that also accepts comma-separated lists."""
     return [part.strip() for value in values for part in value.split(",") if part.strip()]
 
 
 def attributes_of(texts: list[str] | None) -> dict[str, Any]:
-    """Return cells and values of ``CELL=JSON``; a value that is not JSON is a string."""
+    """Parse --attr options into a mapping from checkpoint to value. A value that is not JSON is a string."""
     cells: dict[str, Any] = {}
     for path, value in map(_attribute, texts or ()):
         if cells.setdefault(path, value) != value:

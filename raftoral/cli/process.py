@@ -1,4 +1,4 @@
-"""The process of one node: its loop, its signals, the order of starting and stopping."""
+"""Run a node as the main task of this process, with signal handling and an orderly shutdown."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ if TYPE_CHECKING:
 
 PYTHON_THRESHOLDS: Final = (700, 2_000)
 YOUNG_OBJECTS: Final = 10_000
-"""After how many new objects the collector runs: by the defaults of Python's releases, and in a node's process."""
+"""First-generation garbage collection thresholds: the defaults of Python releases, and the one for a node."""
 
 
 def run_until_signal(app: str | None, options: dict[str, Any], *, shared: bool = False) -> None:
-    """Start a node, say where it serves, and stop it cleanly on SIGINT or SIGTERM.
+    """Start a node, print its addresses, and stop it cleanly on SIGINT or SIGTERM.
 
-    Activities that do not end in the time of grace keep the process for a second more: then it ends, and
-    with it whatever they do. Until then no other node begins the same steps. If the data folder is ``shared``
-    and in use, this process stands by to take it over.
+    If activities are still running after the grace period, the process waits one more second and then exits,
+    which kills them. No other node starts the same steps before then. If ``shared`` is true and the data folder
+    is in use, this process waits as a standby to take over.
     """
     require_unix()
     asyncio.run(until_signal(_serve(app, options, shared), options["stop_grace"]))
 
 
 async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
-    """Do ``work``, which runs a node, and cancel it on SIGINT or SIGTERM."""
+    """Await ``work``, a coroutine that runs a node, and cancel it on SIGINT or SIGTERM."""
     serving = asyncio.create_task(work)
     loop = asyncio.get_running_loop()
 
     def stop() -> None:
-        # The first signal stops cleanly; the second one ends the process at once.
+        # The first signal stops the node cleanly; a second signal kills the process immediately.
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.remove_signal_handler(number)
             signal.signal(number, signal.SIG_DFL)
@@ -66,7 +66,7 @@ async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
 
 
 async def _does_anything_go_on() -> bool:
-    """Cancel what is left of the application and wait for it a while; return whether it goes on."""
+    """Cancel all other tasks and wait up to `GRACE_S`. Return whether any is still running."""
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:
         task.cancel()
@@ -74,7 +74,7 @@ async def _does_anything_go_on() -> bool:
 
 
 def _leave(problem: BaseException | None) -> NoReturn:
-    """End the process at once; `asyncio.run` would wait for the tasks for ever."""
+    """Exit the process immediately, because `asyncio.run` would wait forever for the remaining tasks."""
     if problem is not None:
         print(f"raftoral: {problem}", file=sys.stderr)
     print(CUT_OFF, file=sys.stderr, flush=True)
@@ -90,7 +90,7 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
     async with node:
         _collect_less()
         print(await announcement(node), flush=True)
-        # Until a signal cancels this, the disk fails under the node, or it leaves the cluster.
+        # Wait until a signal cancels this task, the node's disk fails, or the node leaves the cluster.
         failure = await node.failed()
         if not isinstance(failure, NodeRemoved):
             raise failure
@@ -98,10 +98,10 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
 
 
 def _collect_less() -> None:
-    """Tune the cycle collector of this process, which is the node's own, unless the application has.
+    """Make garbage collection less frequent in a dedicated node process, unless the application has tuned it.
 
-    Modules live as long as the process, and steps leave no cycles. With Python's threshold, each batch of
-    steps in flight is scanned several times.
+    Modules live as long as the process, and steps create no reference cycles. With the default threshold, each
+    batch of steps in flight is scanned several times.
     """
     young, *older = gc.get_threshold()
     if young in PYTHON_THRESHOLDS:
@@ -110,7 +110,7 @@ def _collect_less() -> None:
 
 
 async def announcement(node: Node) -> str:
-    """Return the line that says where a node serves."""
+    """Return the startup line with a node's addresses, data folder and process id."""
     view = await node.status()
     (peers,) = (each.address for each in view.nodes if each.this)
     data = view.data or "memory"

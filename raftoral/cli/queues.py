@@ -1,4 +1,4 @@
-"""`queues`: how many calls run at once in the whole cluster."""
+"""The `queues` commands: list the queues and change their cluster-wide limits."""
 
 from __future__ import annotations
 
@@ -70,9 +70,9 @@ def set_(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Change the limits of a queue; those that are not given stay.
+    """Change the limits of a queue. Limits that you omit are unchanged.
 
-    A concurrency of 0 holds back all calls. The limits apply until the code declares different ones.
+    A concurrency of 0 blocks all calls. The new limits apply until the code declares different ones.
     """
     from raftoral.replay.effects import Queue
     from raftoral.runtime.views import QueueView

@@ -1,7 +1,7 @@
-"""The process of a node for development: it follows the files of its workflows.
+"""Run a development node and reload its workflows when their files change.
 
-A saved `.rwf` file is deployed again. Python code is loaded once a process, so after a change the process
-stops its node and replaces itself. If the new code cannot be loaded, it waits for the next change.
+A saved `.rwf` file is redeployed. Python code can be loaded only once per process, so after a change the process
+stops its node and re-executes itself. If the new code fails to load, the process waits for the next change.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 LOOK_EVERY_S: Final = 0.3
 
 STOP_GRACE_S: Final = 1.0
-"""How long activities may go on after an edit; then they are interrupted, and attempted again."""
+"""How long activities may continue after an edit. They are then interrupted, and retried later."""
 
 
 async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
-    """Run one node with the workflows of a Python application and of `.rwf` files, as they are saved."""
+    """Run one node with the workflows of a Python application and of `.rwf` files, reloading on change."""
     files = Files([*texts, *([Path(app.partition(":")[0])] if app else [])])
     problem: UsageError | None = None
     try:
@@ -52,7 +52,7 @@ async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
         stop_grace=STOP_GRACE_S,
         dev=True,
     )
-    node.shared = False  # Who starts a node means a new one.
+    node.shared = False  # Fail if the data folder is in use, instead of joining the other process.
     async with node:
         await _deploy(node, texts)
         print(await announcement(node), flush=True)
@@ -63,7 +63,7 @@ async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
             failing.cancel()
             await asyncio.wait([failing])
         print(f"{', '.join(file.name for file in code)} changed: the node starts again", flush=True)
-        # A plain activity cannot be interrupted, and would keep the node for as long as it takes.
+        # A synchronous activity cannot be interrupted, and would delay the restart until it finishes.
         asyncio.get_running_loop().call_later(STOP_GRACE_S + GRACE_S, _start_again)
     _start_again()
 
@@ -71,7 +71,7 @@ async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
 async def _until_other_code(
     node: Node, texts: list[Path], files: Files, failing: asyncio.Task[BaseException]
 ) -> list[Path]:
-    """Deploy `.rwf` files as they are saved, until Python files are; return these."""
+    """Redeploy `.rwf` files as they change, until Python files change and compile. Return those files."""
     while True:
         saving = asyncio.create_task(files.changed())
         await asyncio.wait([saving, failing], return_when=asyncio.FIRST_COMPLETED)
@@ -93,42 +93,42 @@ async def _deploy(node: Node, texts: Iterable[Path]) -> None:
         except RaftoralError as error:
             tell(str(error))
         except typer.Exit:
-            pass  # It cannot be read now, and that was said.
+            pass  # The file is unreadable, and `text_of` has printed the error.
 
 
 def _compiles(file: Path) -> bool:
-    """Return whether a file can be Python; say why not, so that the node goes on as it is."""
+    """Return whether a file is valid Python. If not, print the error, so that the node can keep its old code."""
     try:
         compile(file.read_bytes(), file, "exec")
     except (SyntaxError, ValueError) as error:
         tell(f"{file}: {error}")
         return False
     except OSError:
-        pass  # It was removed; whether that matters is seen when the code is loaded.
+        pass  # The file was removed. If it is still needed, loading the code will fail.
     return True
 
 
 def _start_again() -> NoReturn:
-    """Replace this process by the same command: nothing of the old code stays in memory."""
+    """Re-execute the current command in this process, which discards all of the old code."""
     sys.stderr.flush()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
 
 class Files:
-    """The source files beside those that are loaded, and when each was saved."""
+    """Detects changes to the `.py` and `.rwf` files in the folders of the loaded code."""
 
     def __init__(self, named: Iterable[Path]) -> None:
         self._folders = {file.resolve().parent for file in named}
         self._seen = self._look()
 
     def add_loaded(self) -> None:
-        """Watch the folders, too, from which code has been loaded since."""
+        """Also watch the folders of the modules that have been imported since."""
         self._folders |= source_folders()
         self._seen = {**self._look(), **self._seen}
 
     async def changed(self) -> list[Path]:
-        """Wait until files were saved, made or removed, and return them."""
-        while (now := self._look()) == self._seen:  # noqa: ASYNC110 - no event says so
+        """Wait until files are modified, created or removed, and return them."""
+        while (now := self._look()) == self._seen:  # noqa: ASYNC110 - there is no event to await
             await asyncio.sleep(LOOK_EVERY_S)
         before, self._seen = self._seen, now
         return sorted(file for file in {*before, *now} if before.get(file) != now.get(file))
@@ -140,6 +140,6 @@ class Files:
                 try:
                     status = file.stat()
                 except OSError:
-                    continue  # It has just been removed.
+                    continue  # Removed since the folder was listed.
                 found[file] = status.st_mtime_ns, status.st_size
         return found

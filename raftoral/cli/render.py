@@ -1,4 +1,4 @@
-"""What people see: tables and facts; the only rich. In a pipe the same text comes plain."""
+"""Terminal output: tables, fields and progress bars, using rich. In a pipe, the output is plain text."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PATIENCE_SECONDS: Final = 0.5
-"""After how long a bar shows that something goes on."""
+"""How long an operation runs before a progress bar appears."""
 
 
 def json(value: object) -> None:
@@ -41,17 +41,17 @@ def json_text(value: object) -> str:
 
 
 def line(text: str, file: TextIO | None = None) -> None:
-    """Print a line, on stdout by default; text from others in it cannot control the terminal."""
+    """Print a line, to stdout by default, escaping control characters that untrusted text may contain."""
     print(visible(text), file=file)
 
 
 def moment(millis: int) -> str:
-    """Return milliseconds since 1970 as a UTC time, to the second."""
+    """Format a timestamp (milliseconds since 1970) in UTC, to the second."""
     return datetime.fromtimestamp(millis // 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print rows under their columns; columns that are empty in every row are left out."""
+    """Print a table, omitting columns that are empty in every row."""
     shown = [n for n in range(len(columns)) if not rows or any(row[n] for row in rows)]
     names = [columns[n] for n in shown]
     cells = [[visible(row[n]) for n in shown] for row in rows]
@@ -83,7 +83,7 @@ def _plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def reports(text: str) -> None:
-    """Print the reports of a compiler; on a terminal what matters has a colour."""
+    """Print compiler diagnostics, in colour on a terminal."""
     if not text:
         return
     if not sys.stdout.isatty():
@@ -104,7 +104,7 @@ def reports(text: str) -> None:
 
 
 def markdown(text: str) -> None:
-    """Print Markdown with its code painted; only for a terminal."""
+    """Print Markdown with syntax highlighting. Use only on a terminal."""
     from rich.console import Console
     from rich.markdown import Markdown
 
@@ -112,7 +112,7 @@ def markdown(text: str) -> None:
 
 
 def followed(items: Iterable[T], title: str, total: int | None) -> Iterator[T]:
-    """Yield ``items``; if they take long, a bar on stderr shows how many there were."""
+    """Yield ``items``. If that is slow and stderr is a terminal, show a progress bar."""
     began, bar = time.monotonic(), None
     try:
         for count, item in enumerate(items, 1):
@@ -134,14 +134,14 @@ def _bar(title: str, total: int | None) -> Progress:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
-    # What is printed meanwhile goes where it would go: stdout may be a file.
+    # Do not redirect stdout while the bar is shown: stdout may be a file.
     bar = Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False)
     bar.add_task(escape(title), total=total)
     return bar
 
 
 def facts(lines: Sequence[tuple[str, str]]) -> None:
-    """Print one fact a line; a value of several lines is indented under its name."""
+    """Print aligned (name, value) pairs, one per line. Multi-line values are indented."""
     width = max(len(name) for name, _ in lines)
     for name, value in lines:
         told = visible(value, keep="\n").replace("\n", "\n" + " " * (width + 2))
@@ -149,7 +149,7 @@ def facts(lines: Sequence[tuple[str, str]]) -> None:
 
 
 def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence[str]]]]]) -> None:
-    """Show one screen of titled tables after the other in the same place; in a pipe only the first."""
+    """Display each screen of titled tables in place of the previous one. In a pipe, print only the first."""
     if not sys.stdout.isatty():
         for title, columns, rows in next(iter(screens)):
             line(title)
@@ -176,7 +176,7 @@ def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence
 
 # ------------------------------------------------------------------ the demo
 class DemoScreen:
-    """The demo as it goes on: a live picture on a terminal, a line now and then elsewhere."""
+    """The demo's progress display: live on a terminal, otherwise one line per second."""
 
     def __init__(self, runs: int) -> None:
         self._runs = runs
@@ -184,7 +184,7 @@ class DemoScreen:
         self._last = time.monotonic()
 
     def __enter__(self) -> DemoScreen:
-        """Begin the picture."""
+        """Start the live display."""
         if sys.stdout.isatty():
             from rich.live import Live
 
@@ -198,7 +198,7 @@ class DemoScreen:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Leave the terminal as it was."""
+        """Stop the live display and restore the terminal."""
         self._close()
 
     def _close(self) -> None:
@@ -207,14 +207,14 @@ class DemoScreen:
             self._live = None
 
     def say(self, line: str) -> None:
-        """Print one line that stays."""
+        """Print a permanent line above the live display."""
         if self._live is not None:
             self._live.console.print(f"demo: {line}", markup=False, highlight=False)
         else:
             print(f"demo: {line}", flush=True)
 
     def show(self, nodes: Sequence[NodeProcess], runs: Sequence[RunView]) -> None:
-        """Show where the runs stand."""
+        """Display the progress of the runs."""
         if self._live is not None:
             self._live.update(_picture(nodes, runs, self._runs))
         elif time.monotonic() - self._last >= 1:
@@ -224,7 +224,7 @@ class DemoScreen:
             self.say(f"{len(runs)} runs, {ended} ended, {events} events settled")
 
     def summary(self, lines: Sequence[tuple[str, str]]) -> None:
-        """End the picture and print what was found."""
+        """Stop the live display and print the results."""
         self._close()
         table(("demo", "found"), lines)
 

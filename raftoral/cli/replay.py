@@ -1,4 +1,4 @@
-"""`replay`: do stored histories fit the code of today? The check to run before a change is deployed."""
+"""The `replay` and `replay-check` commands: replay exported histories on new code before deploying it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def replay(
 ) -> None:
     """Check that exported histories replay on current code.
 
-    Exits with 1 if one does not replay. No activity is called, and no node is needed.
+    Exits with 1 if any history diverges. No activity is called, and no node is needed.
     """
     from raftoral.errors import UsageError
     from raftoral.registry.apps import load_app
@@ -131,7 +131,7 @@ def replay_check(
 ) -> None:
     """Replay stored histories on new code, without a cluster.
 
-    Exit code 1: a history does not replay, so its run would stay on its version.
+    Exit code 1: a history does not replay, so its run could not migrate to the new code.
     """
     from raftoral.cli.candidates import candidates_of
     from raftoral.cli.compatibility import shapes

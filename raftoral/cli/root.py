@@ -1,4 +1,4 @@
-"""The table of commands, as `raftoral --help` shows them, and the rule that nothing typed is dropped."""
+"""The command table for `raftoral --help`, and the check that no given option is silently ignored."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from raftoral.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# Where each command lives, and its line in the list of commands. Of one that is called nothing else is imported
-# or built, and for the list nothing at all; a test compares the lines with the docstrings.
+# The location and summary of each command. Only the command being run is imported and built; listing the commands
+# imports none. A test compares the summaries with the docstrings.
 _TASKS: Final = {
     "Write and test workflows": {
         "dev": ("dev.dev", "Start one node for development."),
@@ -101,7 +101,7 @@ _TASKS: Final = {
 }
 _COMMANDS: Final = {name: entry for task in _TASKS.values() for name, entry in task.items()}
 
-# Options that a command would ignore without another one, and those that it would ignore beside another one.
+# (command, option, other): the option has no effect without the other (_NEEDS) or together with it (_EXCLUDES).
 _NEEDS: Final = (("run", "--key", "--queue"), ("run", "--priority", "--queue"))
 _EXCLUDES: Final = (
     ("migrate", "--where", "--run"),
@@ -127,7 +127,10 @@ class _Root(TyperGroup):
 
 
 def _check(line: Line) -> None:
-    """Raise `UsageError` if a part of the line would have no effect; the parser keeps only an option's last value."""
+    """Raise `UsageError` if part of the command line would be ignored.
+
+    This includes an option with two different values, since the parser keeps only the last.
+    """
     if "--help" in line.given:
         return
     for param in line.command.params:
@@ -148,7 +151,7 @@ def _check(line: Line) -> None:
 
 
 def app_for(words: Sequence[str]) -> typer.Typer:
-    """Return the application for a command line: with the command it calls, else with all."""
+    """Build the Typer application for a command line: only the named command, or else stubs for all commands."""
     app = typer.Typer(
         name="raftoral",
         cls=_Root,
@@ -157,7 +160,7 @@ def app_for(words: Sequence[str]) -> typer.Typer:
         no_args_is_help=True,
         add_completion=False,  # see `cli.completion`
         pretty_exceptions_enable=False,
-        rich_markup_mode=None,  # plain help and errors: quick to import, and the same in a pipe
+        rich_markup_mode=None,  # plain help and errors: faster to import, and identical in a pipe
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_root)
@@ -177,7 +180,7 @@ def app_for(words: Sequence[str]) -> typer.Typer:
 
 
 def _stub() -> None:
-    """Stand for a command in the list of them."""
+    """Placeholder for a command that is listed but not run."""
 
 
 def _found(place: str) -> Any:

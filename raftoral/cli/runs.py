@@ -1,4 +1,4 @@
-"""`run`, `list`, `show`, `history`: runs are started and looked at."""
+"""The commands that start and inspect runs: `run`, `list`, `show` and `history`."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def run(
 
 
 def _waited(http: Client, run_id: str, timeout: float | None) -> RunView:
-    """Return the run once it ended or the time is over; say so while no node runs it."""
+    """Wait until the run ends or the timeout expires, and return its view. Report when it is parked or paused."""
     from raftoral.client.clients import changes
 
     try:
@@ -152,7 +152,7 @@ def _error_line(view: RunView, fields: str = "") -> str:
 
 
 def _standing(view: RunView) -> str:
-    """Return the status and what the run waits for, in a few words."""
+    """Return a short description of the run's status, with the reason or what it waits for."""
     about = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
     if view.unconfirmed:
         about = f"{about or 'as one node knows it'} (may be stale: most nodes do not respond)"
@@ -160,10 +160,12 @@ def _standing(view: RunView) -> str:
 
 
 def _attempt(view: AttemptView) -> str:
-    """Return how a step stands that is being attempted, in one line."""
+    """Describe a step's current attempt in one line."""
     from raftoral.replay.text import short
 
-    place = f" ({view.path})" if "/" in view.path else ""  # Its branches may do the same.
+    place = (
+        f" ({view.path})" if "/" in view.path else ""
+    )  # Parallel branches may call the same activity.
     words = [f"{view.activity}{place}: attempt {view.attempt}"]
     if view.error:
         words.append(view.error)
@@ -275,7 +277,7 @@ def show(
 
 
 def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield what a reader looks for first: the status, its cause, and the commands that help."""
+    """Yield the most important fields of a run: its status, the cause, and suggested commands."""
     from raftoral.cli import render
     from raftoral.runtime.explanations import why
 
@@ -297,7 +299,7 @@ def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
 
 
 def _background(view: RunView) -> Iterator[tuple[str, str]]:
-    """Yield the times of a run, where it ran, what operators did to it, and tracebacks."""
+    """Yield the remaining fields of a run: timestamps, checkpoints, owners, operator actions and tracebacks."""
     from raftoral.cli import render
 
     yield "started", render.moment(view.started_at)
@@ -327,7 +329,7 @@ def _background(view: RunView) -> Iterator[tuple[str, str]]:
 
 
 def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
-    """Yield the runs below one as an indented tree. Completed ones are left out first, and are not expanded."""
+    """Yield a run's descendants as an indented tree. Completed children are listed last and not expanded."""
     from raftoral.errors import RaftoralError
     from raftoral.replay.history import ChildEnded, decode, is_kind
     from raftoral.runtime.explanations import why
@@ -356,7 +358,7 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
 
 
 def _next_commands(view: RunView) -> list[str]:
-    """Return the commands that help a run which makes no progress by itself."""
+    """Return suggested commands for a run that is failed, parked or paused."""
     run_id = shlex.quote(view.id)
     if view.status == "failed":
         return [
@@ -376,7 +378,7 @@ def _next_commands(view: RunView) -> list[str]:
 
 
 def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
-    """Return the history of a child, unless it has not started or is no longer kept."""
+    """Return the history of a child, or None, with a warning, if it has not started or has expired."""
     from raftoral.client.clients import history_json, history_of
     from raftoral.errors import ResultExpired, UnknownRun
 
@@ -458,7 +460,7 @@ def history(
 
 
 def _follow(node: str, run_id: str, as_json: bool) -> None:
-    """Print each step as it is settled: a line for people, or one of JSON."""
+    """Print each event as it is settled, as a line of text or JSON."""
     from raftoral.cli import render
     from raftoral.client.clients import follow_json
     from raftoral.convert import to_json

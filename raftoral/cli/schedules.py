@@ -1,4 +1,4 @@
-"""`schedules`: runs that begin by the calendar."""
+"""The `schedules` commands: manage schedules, which start runs at set times."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def pause(
 def resume(
     schedule: Id, request: Request = None, node: Url = DEFAULT_URL, as_json: AsJson = False
 ) -> None:
-    """Resume a paused schedule, from now on."""
+    """Resume a paused schedule. Runs missed during the pause are not started."""
     with client(node) as http:
         http.resume_schedule(schedule, request=request)
     done(f"schedule {schedule} is active again", as_json)
@@ -222,9 +222,9 @@ def drop(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
 
 @app.command()
 def trigger(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
-    """Start a run of a schedule now, even if another one is running.
+    """Start a run of a schedule now, even if another of its runs is live.
 
-    Prints its id.
+    Prints the id of the run.
     """
     with client(node) as http:
         run_id = http.trigger_schedule(schedule)
@@ -239,9 +239,9 @@ def backfill(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Start the runs that a schedule has in a past period.
+    """Start the runs that a schedule would have started in a past period.
 
-    Prints their ids. Runs that exist already are not started again.
+    Prints their ids. Runs that already exist are not started again.
     """
     first, last = needed_moment(start, "--from"), needed_moment(end, "--to")
     with client(node) as http:

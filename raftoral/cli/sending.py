@@ -1,4 +1,4 @@
-"""`signal`, `update`, `query`, `complete`, `fail`, `beat`: the commands that send something to a run."""
+"""The commands that send to a run: `signal`, `update`, `query`, `complete`, `fail` and `beat`."""
 
 from __future__ import annotations
 
@@ -145,5 +145,5 @@ def beat(token: Token, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
 
 
 def _token(text: str) -> str:
-    """Return a token; from standard input it stands in no list of processes."""
+    """Return the token, reading it from standard input for ``-``, which keeps it out of the process list."""
     return read_text(text, "TOKEN").strip() if text == "-" else text

@@ -1,4 +1,4 @@
-"""The `.rwf` files that a command is about: named ones, those of folders, and standard input."""
+"""Read and rewrite the `.rwf` files named on the command line, including folders and standard input."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ Paths = Annotated[
 
 
 def sources(paths: Sequence[str]) -> list[Source]:
-    """Return the sources behind ``paths``: files, folders (searched for `.rwf`), ``-`` for stdin.
+    """Read the sources at ``paths``: files, folders (searched recursively for `.rwf`), or ``-`` for stdin.
 
-    Each file once, in the order of the paths, those of a folder by name. What cannot be read is a
-    wrong call. The parser's tables are looked for in the user's cache from here on.
+    Each file is returned once, in the order of ``paths``; the files of a folder are sorted by name. Exits with 2
+    if a file cannot be read. Also enables the cache of parser tables.
     """
-    # A command on files ends in a moment; looking for garbage would take a tenth of that.
+    # These commands are short-lived, and garbage collection would take a tenth of their time.
     gc.disable()
     found: dict[str, Source] = {}
     for path in paths:
@@ -71,7 +71,7 @@ def _left_out(path: Path, folder: Path) -> bool:
 
 
 def source_of(name: str, data: bytes) -> Source:
-    """Return the source in the bytes of a `.rwf` file; exit with 2 if they hold none."""
+    """Decode the contents of a `.rwf` file. Exits with 2 if the file is too large, Python, or not text."""
     from raftoral.lang.source import Source
 
     if len(data) >= BYTES_MAX:
@@ -87,7 +87,7 @@ def source_of(name: str, data: bytes) -> Source:
 
 
 def rewrite(path: Path, text: str) -> None:
-    """Put ``text`` into a file, whole or not at all, with the permissions that it had."""
+    """Replace the contents of a file atomically, preserving its permissions."""
     target = path.resolve()
     try:
         mode = target.stat().st_mode

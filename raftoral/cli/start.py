@@ -1,4 +1,4 @@
-"""`start` and `config`: one node in this process until a signal ends it, and its settings."""
+"""The `start` command, which runs a node until it receives a signal, and `config`, which shows its settings."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ project: ContextVar[Mapping[str, Any] | None] = ContextVar("project", default=No
 
 
 _ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("-a",)}
-"""The spellings of the original Raftoral."""
+"""Option aliases for compatibility with the original Raftoral."""
 
 
 def _with_project(found: list[Found]) -> list[Found]:
@@ -52,7 +52,10 @@ def _plain(value: object) -> object:
 
 
 def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Return a command with an option for each setting; ``command`` gets what was found, then its own."""
+    """Add an option for each node setting to ``command``.
+
+    ``command`` receives the resolved settings as its first argument, followed by its own options.
+    """
 
     def called(**given: Any) -> None:
         own = {name: given.pop(name) for name in parameters if name != "found"}
@@ -112,11 +115,11 @@ def start(
 ) -> None:
     """Start a node of a cluster.
 
-    Start all nodes with the same --join and --expect, each with its own addresses and --data. Or start
-    the first one without --join, and the others with its address.
+    Start all nodes with the same --join and --expect, each with its own addresses and --data. Alternatively,
+    start the first node without --join, and pass its address to the others.
 
-    Each option can also be an environment variable (RAFTORAL_STOP_GRACE for --stop-grace) or a line of the
-    file --config (stop_grace = 8). `raftoral config` shows the effective values.
+    Each option can also be set by an environment variable (RAFTORAL_STOP_GRACE for --stop-grace) or in the
+    --config file (stop_grace = 8). `raftoral config` shows the effective values.
     """
     join = next(each for each in found if each.setting.name == "join")
     if bootstrap and join.value:
@@ -131,7 +134,7 @@ def start(
 def config(found: list[Found], as_json: AsJson = False) -> None:
     """Show the settings of a node, and where each comes from.
 
-    Exits with 2, like `start`, if a node cannot run with them.
+    Exits with 2, like `start`, if the settings are invalid.
     """
     from raftoral.cli import render
     from raftoral.runtime.node import Node
@@ -152,7 +155,7 @@ def config(found: list[Found], as_json: AsJson = False) -> None:
 
 
 def _run(found: list[Found]) -> None:
-    """Run a node until a signal; exits with 2 for settings that cannot work."""
+    """Run a node until it receives a signal. Exits with 2 if the settings are invalid."""
     if sys.flags.optimize:
         refuse("a node does not run under `python -O`: its checks are assertions")
     from raftoral.cli import logs

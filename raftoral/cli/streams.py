@@ -1,4 +1,4 @@
-"""The encoding of the command line and of the standard streams, in any locale."""
+"""Set the encoding of the command-line arguments and the standard streams, independently of the locale."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from contextlib import suppress
 
 
 def set_up() -> None:
-    """Use UTF-8 in pipes and files. A terminal keeps its encoding, and gets escapes for the characters it lacks."""
+    """Use UTF-8 for pipes and files. A terminal keeps its encoding, with unsupported characters escaped."""
     for stream, encoding, errors in (
         (sys.stdin, "utf-8-sig", "replace"),
         (sys.stdout, "utf-8", "backslashreplace"),
         (sys.stderr, "utf-8", "backslashreplace"),
     ):
         if isinstance(stream, io.TextIOWrapper):
-            with suppress(ValueError):  # It is closed, or the caller has read from it.
+            with suppress(ValueError):  # The stream is closed, or has already been read from.
                 stream.reconfigure(encoding=None if stream.isatty() else encoding, errors=errors)
 
 
 def restart_for_arguments() -> None:
     """Restart in Python's UTF-8 mode if the locale is ASCII and the arguments are not.
 
-    Decoding them again would not do: a path among them could then not be opened.
+    Decoding the arguments again is not enough, because a non-ASCII path could still not be opened.
     """
     if (
         sys.getfilesystemencoding() == "ascii"

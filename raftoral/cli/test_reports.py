@@ -1,4 +1,4 @@
-"""The outcomes of tests for programs: TAP for harnesses, JUnit's XML for CI servers; coverage."""
+"""Format test results as TAP or JUnit XML, and format coverage summaries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def tap(done: Sequence[Tested]) -> str:
-    """Return the outcomes in the Test Anything Protocol, version 14; a broken file is one failure.
+    """Format the results in the Test Anything Protocol, version 14. A file with errors counts as one failure.
 
     Source: https://testanything.org/tap-version-14-specification.html
     """
@@ -34,12 +34,12 @@ def tap(done: Sequence[Tested]) -> str:
 
 
 def _escaped(title: str) -> str:
-    """Return a title whose signs are no directive of TAP."""
+    """Escape a title so that TAP does not read a directive in it."""
     return title.replace("\\", "\\\\").replace("#", "\\#")
 
 
 def junit(done: Sequence[Tested]) -> str:
-    """Return the outcomes as JUnit's XML, as CI servers read it; a broken file is an error."""
+    """Format the results as JUnit XML. A file with errors counts as one error."""
     tried = [each for one in done for each in one.tried]
     broken = sum(1 for one in done if one.broken)
     root = _node(None, "testsuites", len(tried) + broken, sum(bool(t.wrong) for t in tried), broken)
@@ -69,7 +69,7 @@ def _node(
 
 
 def _outcomes(one: Tested) -> Iterator[tuple[str, str]]:
-    """Yield the name of each test and what is wrong with it, empty if nothing is."""
+    """Yield (title, failure message) for each test. The message is empty if the test passed."""
     if one.broken:
         yield "the file has errors", one.broken
     for each in one.tried:
@@ -81,7 +81,7 @@ def _failure(tried: Tried) -> str:
 
 
 def coverage_line(one: Covered) -> str:
-    """Return what of a workflow was reached and what was not, by lines, on one line."""
+    """Summarize a workflow's coverage in one line, with the line numbers that no test reached."""
     told = f"{one.name} version {one.version}: {one.reached} of {one.statements} statements reached"
     if one.missed:
         told += f", not {_lines_of(_ranges(one.missed), len(one.missed))}"
@@ -98,7 +98,7 @@ def _lines_of(numbers: str, count: int) -> str:
 
 
 def _ranges(lines: Sequence[int]) -> str:
-    """Return sorted numbers as `3, 5-7`."""
+    """Format sorted numbers as ranges, such as `3, 5-7`."""
     found: list[list[int]] = []
     for line in lines:
         if found and line == found[-1][-1] + 1:

@@ -1,4 +1,4 @@
-"""`test`: runs the test blocks of `.rwf` files, and again with crashes and faults."""
+"""The `test` command: run the test blocks of `.rwf` files, optionally with injected crashes and faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Format(Enum):
-    """How the outcomes are printed."""
+    """The output format."""
 
     TEXT = "text"
     TAP = "tap"
@@ -29,20 +29,20 @@ class Format(Enum):
 
 
 class Crash(Enum):
-    """Where runs are crashed."""
+    """The points at which crashes are injected."""
 
     EVERY = "every"
 
 
 class Faults(Enum):
-    """Which attempts of activities fail."""
+    """The activity attempts into which faults are injected."""
 
     EACH = "each"
 
 
 @dataclass(frozen=True, slots=True)
 class Harder:
-    """What each test is to stand besides its own run, and whether what it reaches is noted."""
+    """Whether to repeat each test with crashes and with faults, and whether to record coverage."""
 
     crashes: bool
     faults: bool
@@ -51,9 +51,10 @@ class Harder:
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """What came of one test: of its run, of ``crashes`` with one crash, of ``faults`` with one.
+    """The result of one test, including its repetitions.
 
-    ``wrong`` has, for each thing that is not as expected, where it stands, and what was seen.
+    ``wrong`` holds (location, observed behaviour) for each failed expectation. ``crashes`` and ``faults`` count
+    the repetitions with an injected crash or fault.
     """
 
     title: str
@@ -62,12 +63,12 @@ class Tried:
     crashes: int = 0
     faults: int = 0
     debug: str = ""
-    """The command that opens its history."""
+    """The command that opens the test's history in the debugger."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tested:
-    """What came of one file: its tests, or the reports of what is wrong with the file itself."""
+    """The results of one file's tests, or its diagnostics (``broken``) if it does not compile."""
 
     path: str
     tried: tuple[Tried, ...]
@@ -101,13 +102,12 @@ def run_tests(
 ) -> None:
     """Run the tests of `.rwf` files, on a simulated clock.
 
-    Only mocks are called, and no node is needed. With --crash every, the history
-    and the time of each run with a crash must equal those of the run without one. With --faults each,
-    each attempt of an activity fails once with each error that it declares and once with
-    Unavailable: the run has to end, and only with errors that are declared or the language's own.
-    --coverage lists the lines that no run reaches: statements, and branches (those of an
-    if, a match, a loop, a catch, a parallel, a race, an await with else and a require).
-    Exit code 0: all tests pass; 1: one does not, or a file has errors.
+    Only mocks are called, and no node is needed. With --crash every, each run with an injected crash must have
+    the same history and duration as the run without it. With --faults each, each activity attempt fails once with
+    each declared error and once with Unavailable; the run must finish, and may fail only with a declared or
+    built-in error. --coverage lists the statements and branches that no run reaches (the branches of if, match,
+    loops, catch, parallel, race, await with else, and require). Exit code 0: all tests pass; 1: a test fails, or
+    a file has errors.
     """
     harder = Harder(crashes=crash is not None, faults=faults is not None, coverage=coverage)
     found = (_tested(source, harder) for source in sources(paths or ["."]))
@@ -130,7 +130,7 @@ def run_tests(
 
 # ------------------------------------------------------------------ running
 def tested(compiled: Compiled) -> Iterator[str]:
-    """Run the tests of a compiled file once; yield what is wrong with those that fail."""
+    """Run the tests of a compiled file once, and yield a message for each failure."""
     from raftoral.testing import run_trial
 
     for trial in compiled.trials:
@@ -166,7 +166,7 @@ def _tried(
     trial = verdict.trial
     wrong = [(_quoted(compiled.source, span), seen) for span, seen in verdict.wrong]
     place = _quoted(compiled.source, trial.span)
-    if wrong:  # runs that are harder would say the same again
+    if wrong:  # repetitions with crashes or faults would only report the same failure
         debug = (
             keep(trial.title, verdict.exported, compiled.source.path) if verdict.exported else ""
         )
@@ -183,14 +183,14 @@ def _tried(
 
 
 def _quoted(source: Source, span: Span) -> str:
-    """Return a place as `file:line:column: the text of the line`."""
+    """Format a location as `file:line:column: source line`."""
     line, column = source.place(span.start)
     return f"{source.path}:{line}:{column}: {source.line(line).strip()}"
 
 
-# ------------------------------------------------------------------ what is printed
+# ------------------------------------------------------------------ output
 def _print_text(found: Iterator[Tested]) -> list[Tested]:
-    """Print what comes of each file as soon as it is known; return it all."""
+    """Print each file's results as soon as they are available, and return them all."""
     from raftoral.cli import render
     from raftoral.cli.test_reports import coverage_line
     from raftoral.lang.render import harmless

@@ -1,4 +1,4 @@
-"""`tokens`: who may use the API."""
+"""The `tokens` commands: list, create and revoke API tokens."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def revoke(
     token: Annotated[str, typer.Argument(metavar="ID", help="As `raftoral tokens` lists it.")],
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Revoke a token. Exit code 5: not all nodes know it yet."""
+    """Revoke a token. Exit code 5: some nodes have not confirmed the revocation yet."""
     with client(node) as http:
         report("the token", http.revoke_token(token))
 
 
 def report(what: str, unconfirmed: list[int]) -> None:
-    """Say that something is revoked, and which nodes may not know it."""
+    """Report a revocation. If any nodes have not confirmed it, list them and exit with 5."""
     print(f"{what} is revoked")
     if unconfirmed:
         nodes = ", ".join(map(str, unconfirmed))

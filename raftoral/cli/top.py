@@ -1,4 +1,4 @@
-"""`attention` and `top`: the first page of the console, for a terminal."""
+"""The `attention` and `top` commands: the console's overview page, in a terminal."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def top(
 ) -> None:
     """Watch the cluster, its problems and the newest runs.
 
-    Ctrl-C ends it. In a pipe it prints once.
+    Press Ctrl-C to quit. In a pipe, it prints once and exits.
     """
     with client(node) as http, suppress(KeyboardInterrupt):
         render.watch(_screens(http, where, every))

@@ -1,4 +1,4 @@
-"""`versions`: which versions of workflows there are, their source, and which of them new runs take."""
+"""The `versions` and `migrate` commands: inspect, activate and retire versions, and move runs between them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def versions(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """List the versions of all workflows, and which of them new runs take."""
+    """List the versions of all workflows, and their shares of new runs."""
     if leaves_to_subcommand(context):
         return
     with client(node) as http:
@@ -85,7 +85,7 @@ def _share(view: DefinitionView) -> str:
 def show(version: Version, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Print the source of a version.
 
-    With --json also its errors, schemas and picture.
+    With --json, also print its errors, schemas and diagram.
     """
     from raftoral.cli import render
 
@@ -105,9 +105,9 @@ def export(
     sign: Sign = None,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Write versions to a file.
+    """Write versions to a bundle file.
 
-    `raftoral deploy FILE.bundle` brings them to another cluster.
+    `raftoral deploy FILE.bundle` deploys them to another cluster.
     """
     from raftoral.registry.bundles import SUFFIX, Bundle
 
@@ -149,9 +149,10 @@ def activate(
     note: Note = "",
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Send new runs to a version, or a share of them.
+    """Send all new runs, or a share of them, to a version.
 
-    That promotes a canary, or rolls back to an older version: newer ones retire. Live runs stay on their version.
+    Use this to promote a canary, or to roll back to an older version, which retires the newer ones. Live runs
+    stay on their version.
     """
     name, number = name_and_version(version)
     with client(node) as http:
@@ -165,7 +166,7 @@ def activate(
 
 
 def _not_reached(http: Client, name: str) -> None:
-    """Print what the choice of a version does not change: live runs of retired ones, callers, schedules."""
+    """Print what a change of version does not affect: live runs of retired versions, pinned callers and schedules."""
     from raftoral.cli.compatibility import LIVE
     from raftoral.runtime.canary_views import pinned_callers
 
@@ -206,7 +207,7 @@ def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
 def remove(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """Remove a retired version that no run needs.
 
-    A run needs it as long as its history is kept.
+    A run needs its version for as long as its history is retained.
     """
     _set(node, version, "removed", note)
     print(f"{version} is removed; no other code can get its number")
@@ -225,8 +226,10 @@ def migrate(
 ) -> None:
     """Migrate live runs to a compatible version.
 
-    A version is compatible if their histories replay on it. They keep their ids, cells, timers and pending messages. Other runs stay, and are listed. You can migrate back
-    in the same way, as long as the older version is compatible. Exit code 1: at least one run stayed.
+    A version is compatible with a run if the run's history replays on it. Migrated runs keep their ids,
+    checkpoints, timers and pending messages. Incompatible runs stay on their version and are listed. You can
+    migrate back in the same way, as long as the older version is compatible. Exit code 1: at least one run was
+    not migrated.
     """
     from raftoral.cli import render
     from raftoral.cli.compatibility import LIVE, all_runs

@@ -1,4 +1,4 @@
-"""The web console: `pages` gathers what a page shows, `actions` what can be done there, `render` makes the HTML.
+"""The web console: `pages` loads each page's data, `actions` defines its buttons, and `render` builds the HTML.
 
-It knows no HTTP and no tokens; `raftoral.api.console` serves it. All changes go through the HTTP API.
+`raftoral.api.console` handles HTTP and authentication. All changes go through the HTTP API.
 """

@@ -1,4 +1,4 @@
-"""What a person can do on a page: one request of the HTTP API, what it will do, and the command that does the same."""
+"""The console's actions. Each has an HTTP request, a description of its effect, and the equivalent command."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BULK_MAX: Final = 1_000
 
 
 class Field(NamedTuple):
-    """An input of a form; its ``name`` is a path in the body. It has a text, JSON, or one of some ``choices``."""
+    """A form input for a string, for JSON, or for one of ``choices``. ``name`` is a dotted path in the body."""
 
     name: str
     label: str
@@ -30,10 +30,10 @@ class Field(NamedTuple):
 
 
 class Action(NamedTuple):
-    """A POST to ``path`` that needs ``scope``.
+    """A POST to ``path`` that requires ``scope``.
 
-    ``once`` is the field of the body that makes a second press harmless. With ``each`` the path lists runs, and
-    that is asked of each of them.
+    ``once`` names the body field that deduplicates a second click. If ``each`` is set, ``path`` lists runs
+    instead, and the operation named by ``each`` is sent to each of them.
     """
 
     label: str
@@ -55,7 +55,7 @@ _RETRY: Final = (
 
 
 def segment(name: object) -> str:
-    """Return a name as one segment of a path."""
+    """Percent-encode a name as one path segment."""
     return quote(str(name), safe="")
 
 
@@ -74,7 +74,7 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
 
 
 def first_aid(run: RunView) -> Action | None:
-    """Return what lets a run go on, if it has stopped."""
+    """Return the action that continues a stopped run (retry or resume), or None."""
     if run.ended and run.status != "completed":
         return _verb(run.id, "retry", "act", f"It {_RETRY}")._replace(
             body={"generation": run.generation}
@@ -88,7 +88,7 @@ def first_aid(run: RunView) -> Action | None:
 
 
 def of_run(run: RunView) -> Iterator[Action]:
-    """Yield the ways to stop a live run or one of its compensations."""
+    """Yield the actions that pause or end a live run, or skip one of its compensations."""
     if run.ended:
         return
     if run.status != "paused" or run.queue:
@@ -101,7 +101,7 @@ def of_run(run: RunView) -> Iterator[Action]:
             action = _with_reason(run.id, "skip", effect, step.path)
             yield action._replace(label=f"Skip {step.path}", body={"step": step.path})
     effect = "It stops at the step where it waits, cleans up and compensates."
-    # In a dialog, people press a plain "Cancel" to do nothing.
+    # In a dialog, a plain "Cancel" would be mistaken for "close this dialog".
     yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")
     yield _with_reason(
         run.id, "terminate", "It ends at once. None of its code runs, so nothing is compensated."
@@ -109,7 +109,7 @@ def of_run(run: RunView) -> Iterator[Action]:
 
 
 def fork(run: RunView) -> Action:
-    """Return the fork of a run."""
+    """Return the action that forks a run."""
     effect = (
         "A new run begins with the first events of this one, and really does all steps that follow."
     )
@@ -120,7 +120,7 @@ def fork(run: RunView) -> Action:
 
 
 def mail(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str], Action]:
-    """Return a form for each signal and update that a live run takes, by kind and name."""
+    """Return a form for each signal and update that a live run accepts, keyed by (kind, name)."""
     found = {}
     for kind in () if run.ended else ("signal", "update"):
         waited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
@@ -164,7 +164,7 @@ def _field(name: str, label: str, schema: dict[str, Any], *, required: bool) -> 
 
 
 def of_cause(cause: CauseView) -> Action | None:
-    """Return the retry of the runs that failed for one cause."""
+    """Return the action that retries all runs with one failure cause, or None for other kinds of cause."""
     if cause.kind != "failed":
         return None
     number = min(cause.runs, BULK_MAX)
@@ -177,7 +177,7 @@ def of_cause(cause: CauseView) -> Action | None:
 
 
 def of_canary(view: ComparisonView) -> Iterator[Action]:
-    """Yield the ways to change the share of a canary, promote it, or roll it back."""
+    """Yield the actions that change the share of a canary, promote it, or roll it back."""
 
     def activate(label: str, version: int, effect: str, *words: str) -> Action:
         command = _command("versions", "activate", f"{view.name}@{version}", *words)
@@ -199,7 +199,7 @@ def of_canary(view: ComparisonView) -> Iterator[Action]:
 
 
 def of_schedule(schedule: ScheduleView) -> list[Action]:
-    """Return "run now", and pause or resume."""
+    """Return the actions of a schedule: "Run now", and pause or resume."""
 
     def verb(word: str, label: str, effect: str, **more: Any) -> Action:
         path = f"/v1/schedules/{segment(schedule.id)}/{word}"

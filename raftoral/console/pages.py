@@ -1,4 +1,4 @@
-"""What each page shows: a function reads views and returns the names for the template of the same name."""
+"""Load the data for the console's pages. Each page function returns the variables for the template of its name."""
 
 from __future__ import annotations
 
@@ -29,16 +29,19 @@ Query: TypeAlias = "Mapping[str, str]"
 
 
 class Read(Protocol):
-    """Calls a method of `Node`, and returns its answer as the reader of the page may see it."""
+    """Calls a method of `Node`, and returns the result redacted for the page's viewer."""
 
     async def __call__(
         self, method: str, *args: Any, keep_s: float = 0, of: object = None, **kwargs: Any
     ) -> Any:
-        """An answer that another page got ``keep_s`` seconds ago will do, if that one had the same ``of``."""
+        """Call ``method``. A cached result is reused if it is at most ``keep_s`` old and has the same ``of``."""
 
 
 async def runs(read: Read, _name: str, query: Query) -> Names:
-    """What needs a person, and one page of runs. A page that is open keeps its rows: those before ``top``."""
+    """Load the runs that need attention, and one page of the run list.
+
+    An open page lists only the runs that started before ``top``, so that new runs do not shift its rows.
+    """
     status, name, after = (query.get(each) or None for each in ("status", "workflow", "after"))
     where, top = query.get("where", ""), _number(query, "top")
     page: Names = {
@@ -78,7 +81,7 @@ async def runs(read: Read, _name: str, query: Query) -> Names:
 
 
 async def run(read: Read, name: str, query: Query) -> Names:
-    """Why one run is where it is, and its past. The answer does not depend on the replay."""
+    """Load a run's status and history. The status is still shown if the replay fails."""
     view: RunView = await read("show", name)
     page: Names = {"run": view, "replay": None, "line": 0}
     state, schemas = (view.started_at, view.version, view.generation, view.events), {}
@@ -96,7 +99,7 @@ async def run(read: Read, name: str, query: Query) -> Names:
 
 
 def _line(view: RunView, replay: ReplayView) -> int:
-    """Return the line of the stored source that explains a run; 0 if none does."""
+    """Return the source line where a run is waiting or has failed, or 0 if there is none."""
     name = main_step(view.standing).name if view.standing else None
     branches = replay.stops[0].branches
     places = [each.place for each in branches if each.asks.endswith(f" {name}")]
@@ -105,7 +108,7 @@ def _line(view: RunView, replay: ReplayView) -> int:
 
 
 async def workflows(read: Read, name: str, query: Query) -> Names:
-    """All workflows; of one its versions, where its runs stand, and what its deploy found and changed."""
+    """Load all workflows and, for the selected one, its versions, live runs by step, deploy checks and diff."""
     versions: dict[str, list[DefinitionView]] = defaultdict(list)
     for each in await read("definitions", keep_s=3):
         versions[each.name].insert(0, each)
@@ -119,7 +122,7 @@ async def workflows(read: Read, name: str, query: Query) -> Names:
         for version in (each.version, 0):
             totals[each.workflow, version, "live" if each.status in LIVE else "ended"] += each.runs
     stands, causes = [], []
-    with suppress(UsageError):  # During an upgrade; the first page says so.
+    with suppress(UsageError):  # Unavailable during an upgrade; the runs page explains that.
         stands = await read("count", "workflow", "version", "step", keep_s=3)
         causes = (await read("attention", keep_s=3)).causes
     before = next((each.version for each in versions[name] if each.version < workflow.version), 0)
@@ -144,13 +147,13 @@ async def workflows(read: Read, name: str, query: Query) -> Names:
 
 
 async def schedules(read: Read, _name: str, _query: Query) -> Names:
-    """All schedules, each with its rule in words."""
+    """Load all schedules, each with a description of when it fires."""
     found = await read("schedules", keep_s=3)
     return {"schedules": [(each, Calendar(each.spec.when).words()) for each in found]}
 
 
 async def cluster(read: Read, _name: str, query: Query) -> Names:
-    """Groups by nodes, and what happens if the nodes in ``dead`` die. Groups that are alike share a row."""
+    """Load the groups by node, and the effect of losing the nodes in ``dead``. Groups placed alike share a row."""
     view: ClusterView = await read("status", keep_s=2)
     dead = {each.id for each in view.nodes if str(each.id) in query.get("dead", "").split(",")}
     rows: dict[object, list[GroupView]] = defaultdict(list)
@@ -172,7 +175,7 @@ def _behind(groups: list[GroupView]) -> dict[int, int]:
 
 
 def verdict(view: ClusterView, dead: set[int]) -> Why:
-    """Return which nodes may still die, given that those in ``dead`` have."""
+    """Explain which further node failures the cluster survives, assuming that the nodes in ``dead`` have failed."""
     up = {each.id for each in view.nodes if each.alive} - dead
 
     def stopped(alive: set[int]) -> int:

@@ -1,4 +1,4 @@
-"""Makes HTML from the names of a page. The only Jinja; it escapes all text but the picture, which is escaped already."""
+"""Render the console's Jinja templates. All text is autoescaped, except the diagram, which is already escaped."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ def assets() -> dict[str, bytes]:
 
 
 async def html(template: str, names: Mapping[str, Any]) -> str:
-    """Return a page. Beside its own names it needs ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
+    """Render a page. Every page needs the variables ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
 
-    It pauses often: the thread that commits needs the interpreter lock many times for each commit.
+    Rendering sleeps frequently to release the GIL, which the committing thread needs many times per commit.
     """
     parts, since = [], perf_counter()
     for part in _environment().get_template(f"{template}.html").generate(names, page=template):
@@ -75,13 +75,13 @@ def _environment() -> jinja2.Environment:
 
 
 def address(query: Mapping[str, str], **changes: object) -> str:
-    """Return the query of a link that changes some filters, and begins at the first page."""
+    """Return the query string for a link that changes some filters and returns to the first page."""
     merged = {**query, "after": "", **changes}
     return "?" + urlencode({name: value for name, value in merged.items() if value})
 
 
 def bars(columns: str) -> Iterator[tuple[int, int, str]]:
-    """Yield start, length and letter of each bar of a lane. In a short history each event has its own."""
+    """Yield (start, length, letter) for each bar in a timeline lane. In a short history, each event is a bar."""
     at = 0
     for letter, same in (
         groupby(columns) if len(columns) > 40 else zip(columns, columns, strict=True)
@@ -94,7 +94,7 @@ def bars(columns: str) -> Iterator[tuple[int, int, str]]:
 
 @lru_cache(32)
 def painted(source: str, kind: str) -> list[list[tuple[str, str]]]:
-    """Return the lines of a source, each as pieces with their classes."""
+    """Return the lines of a source for syntax highlighting, each as a list of (CSS class, text)."""
     classes = [""] * len(source)
     for start, text, meant, _ in pieces(source, python=kind == "python"):
         classes[start : start + len(text)] = [_PAINTED.get(meant, "")] * len(text)

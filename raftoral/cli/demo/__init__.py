@@ -1,1 +1,1 @@
-"""The demos: three node processes under load, a killed owner, and a check of every run."""
+"""The demos: start three node processes, kill an owner under load, and verify every run."""

@@ -1,6 +1,6 @@
-"""`raftoral demo --agent`: an agent on three nodes, its owner killed while its tools run side by side.
+"""`raftoral demo --agent`: run an agent on three nodes and kill its owner during parallel tool calls.
 
-The services that the agent calls are here, outside of the nodes, and count what they are asked for.
+The mock services that the agent calls run in this process, outside the nodes, and record every request.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 RUN: Final = "research-1"
 SLOWEST: Final = "search: snow"
-"""The call that is not answered before its caller is killed."""
+"""The call whose response is delayed until its caller has been killed."""
 
 
 def run_agent_demo(*, keep: bool = False) -> int:
-    """Run the demo; return 0 if no answer of the model was paid for twice, else 1."""
+    """Run the demo. Return 0 if no model request was repeated, else 1."""
     if find_spec("pydantic_ai") is None:
         print("demo: the agent needs Pydantic AI: pip install 'raftoral[pydantic-ai]'")
         return 1
@@ -56,7 +56,7 @@ def _walk(nodes: list[NodeProcess], services: _Services) -> None:
         client.start("research", "will it rain?", id=RUN)
         print("an agent, whose model is a local stand-in, searches for three things side by side")
         end = time.monotonic() + PATIENCE_SECONDS
-        # One answer of the model, and two of the three searches.
+        # Wait for one model response and two of the three searches.
         while _parts(client) < 3 or SLOWEST not in services.calls:
             if time.monotonic() > end:
                 raise DemoFailed("the agent does not get to its searches")
@@ -80,7 +80,7 @@ def _parts(client: Client) -> int:
 
 
 class _Services:
-    """What the agent calls by HTTP. ``calls`` are those so far; the slowest waits until ``released``."""
+    """The agent's mock HTTP services. Records ``calls``, and blocks `SLOWEST` until ``released`` is set."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -97,7 +97,7 @@ class _Services:
                 self.end_headers()
 
             def log_message(self, *_args: object) -> None:
-                """Write no log."""
+                """Suppress the request log."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self._server.server_port}"

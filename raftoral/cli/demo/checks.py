@@ -1,7 +1,7 @@
-"""What must hold after the demo, as a pure function of what was collected.
+"""Verify the demo's invariants, as a pure function of the collected evidence.
 
-Relies on no single report: the steps are counted in each node's own history, the attempts in a
-journal that the activities wrote themselves, the results in the answers to clients.
+The sources are independent: steps are counted in each node's own history, attempts in a journal that the
+activities write, and results in the responses to clients.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Evidence:
-    """What was asked for, what clients saw, and what each node holds.
+    """The runs that were started, the responses that clients saw, and the histories on each node.
 
-    ``wrong`` says what is wrong with a run's result, or nothing. ``histories`` is by node, then
-    by run; ``attempts`` counts the journal's idempotency keys.
+    ``wrong`` takes a run id and its result, and returns a description of the problem or None. ``histories`` is
+    keyed by node, then by run. ``attempts`` counts the idempotency keys in the journal.
     """
 
     started: frozenset[str]
@@ -41,7 +41,7 @@ class Evidence:
 
 @dataclass
 class Verdict:
-    """What was found: runs lost, steps settled twice, and every other finding, in words."""
+    """The violations found: lost runs, steps settled twice, and messages for all other findings."""
 
     lost: set[str] = field(default_factory=set)
     twice: set[tuple[str, str, str]] = field(default_factory=set)
@@ -50,7 +50,7 @@ class Verdict:
 
     @property
     def holds(self) -> bool:
-        """Return whether everything that was promised was kept."""
+        """Whether all invariants hold."""
         return not (self.lost or self.twice or self.findings)
 
     def lines(self) -> Iterator[str]:
@@ -61,7 +61,7 @@ class Verdict:
 
 
 def verify(evidence: Evidence) -> Verdict:
-    """Return whether every run ended right, once, with the same history on every node."""
+    """Check that every run completed once, with the correct result and the same history on every node."""
     verdict = Verdict()
     _results(evidence, verdict)
     for node, histories in evidence.histories.items():

@@ -1,4 +1,4 @@
-"""The three node processes of the demo: started as a user would, killed as no user would."""
+"""Start, kill and stop the demo's three `raftoral start` processes."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ if TYPE_CHECKING:
     from types import FrameType
 
 PATIENCE_SECONDS: Final = 60.0
-"""How long a demo waits for anything; a busy machine may need half a minute to start a node."""
+"""The timeout for every wait in a demo. A busy machine may need 30 seconds to start a node."""
 STOPPED_SECONDS_MAX: Final = 5.0
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class DemoFailed(RaftoralError):
-    """The demo cannot go on; the message says what is missing."""
+    """The demo cannot continue."""
 
     code = "demo_failed"
 
 
 @dataclass
 class NodeProcess:
-    """One `raftoral start`, its folder and its log."""
+    """A `raftoral start` process, with the folder that holds its data and log."""
 
     name: str
     folder: Path
@@ -54,16 +54,16 @@ class NodeProcess:
 
     @property
     def url(self) -> str:
-        """Where clients reach it."""
+        """The URL of the node's HTTP API."""
         return f"http://{self.http}"
 
     @property
     def pid(self) -> int:
-        """The process's id; 0 before it is started."""
+        """The process id, or 0 before the first start."""
         return self.process.pid if self.process is not None else 0
 
     def start(self) -> None:
-        """Start the process; a node that was here before finds its cluster in its folder."""
+        """Start the process. After a restart, the node rejoins its cluster from its data folder."""
         command = [
             *(sys.executable, "-m", "raftoral", "start", "--name", self.name),
             *("--data", str(self.folder / "data"), "--app", f"{self.app}:registry"),
@@ -73,8 +73,8 @@ class NodeProcess:
             command += ["--join", self.join]
         self.folder.mkdir(exist_ok=True)
         with (self.folder / "log").open("ab") as log:
-            # Its own session: a Ctrl-C on the terminal reaches the demo, which stops the nodes.
-            self.process = subprocess.Popen(  # noqa: S603 - this program itself
+            # Use a new session, so that Ctrl-C reaches only the demo, which then stops the nodes.
+            self.process = subprocess.Popen(  # noqa: S603 - runs this program
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -89,7 +89,7 @@ class NodeProcess:
         self.killed = False
 
     def wait_until_serving(self) -> None:
-        """Return once the node answers; `DemoFailed` with the end of its log if it does not."""
+        """Wait until the node serves requests. Raises `DemoFailed`, with the tail of its log, if it does not."""
         assert self.process is not None
         end = time.monotonic() + PATIENCE_SECONDS
         with Client(self.url, patience=0) as client:
@@ -100,7 +100,7 @@ class NodeProcess:
             self.number = number
 
     def end_of_log(self) -> str:
-        """Return the last lines that the node wrote."""
+        """Return the last lines of the node's log."""
         try:
             lines = (self.folder / "log").read_text(errors="replace").splitlines()
         except OSError:
@@ -108,21 +108,21 @@ class NodeProcess:
         return "\n".join(lines[-12:]) or "(it wrote nothing)"
 
     def kill(self) -> None:
-        """End the process as a power cut would."""
+        """Kill the process with SIGKILL."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
         self.killed = True
 
 
-# Below those that systems give to outgoing connections, one of which could take a port before the
-# node that it is for; each process begins elsewhere, and far from those that were started with it.
+# Below the ephemeral port range, so that no outgoing connection can take a port before its node binds it. Each
+# process starts at a different offset, far from the offsets of processes with nearby ids.
 _PORTS: Final = range(20_000, 32_000)
 _untried: Final = islice(cycle(_PORTS), os.getpid() * 4_637 % len(_PORTS), None)
 
 
 def free_ports(count: int) -> list[int]:
-    """Return so many free loopback ports, different ones each time; or `DemoFailed`."""
+    """Return ``count`` free loopback ports, different on each call. Raises `DemoFailed` if there are too few."""
     found = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
     if len(found) < count:
         raise DemoFailed(f"no {count} ports of 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]} are free")
@@ -140,7 +140,7 @@ def _is_free(port: int) -> bool:
 
 @contextlib.contextmanager
 def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProcess]]:
-    """Three nodes that are not started yet; none is left at the end, in any case."""
+    """Yield three nodes that have not been started. Any that are running on exit are stopped."""
     ports = free_ports(6)
     addresses = [f"127.0.0.1:{port}" for port in ports]
     nodes = [
@@ -156,7 +156,7 @@ def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProce
 
 
 def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
-    """Run a demo in a folder of its own; return its exit code. ``keep`` the folder, or remove it."""
+    """Run a demo in a temporary folder and return its exit code. The folder is removed unless ``keep``."""
     require_unix("the demo")
     folder = Path(tempfile.mkdtemp(prefix="raftoral-demo-"))
     previous = {number: signal.signal(number, _interrupt) for number in _SIGNALS}
@@ -178,14 +178,14 @@ def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> NoReturn:
-    # Once: a second signal must not cut the cleaning up short, or nodes would be left behind.
+    # Ignore further signals: interrupting the cleanup would leave node processes running.
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
 
 
 def form(nodes: Sequence[NodeProcess]) -> None:
-    """Start the nodes; return once each sees three voters and a leader in every group."""
+    """Start the nodes, and wait until each reports three voters and a leader in every group."""
     nodes[0].start()
     nodes[0].wait_until_serving()
     for node in nodes[1:]:
@@ -207,7 +207,7 @@ def _complete(client: Client) -> bool:
 
 
 def stop_all(nodes: list[NodeProcess]) -> None:
-    """Ask every process to stop, and kill what does not within a few seconds."""
+    """Send SIGTERM to every process, and kill any that is still running after `STOPPED_SECONDS_MAX`."""
     alive = [n.process for n in nodes if n.process is not None and n.process.poll() is None]
     for process in alive:
         process.send_signal(signal.SIGTERM)
@@ -221,7 +221,7 @@ def stop_all(nodes: list[NodeProcess]) -> None:
 
 
 def _number(client: Client) -> int:
-    """Return the number of a node that can serve requests, 0 if it cannot yet."""
+    """Return the node's id, or 0 if it cannot serve requests yet."""
     try:
         view = client.status()
     except Unavailable:

@@ -1,7 +1,7 @@
-"""`raftoral demo`: three processes, sixty runs, the owner of most of them killed, all of it verified.
+"""`raftoral demo`: start runs on three nodes, kill the node that owns most of them, and verify every run.
 
-Owns the order of events. What it prints was measured in this very run; if anything that it checks
-does not hold it says what, and exits with 1. Leaves no process and no folder behind.
+All printed figures are measured during the demo. If a check fails, the demo reports it and exits with 1. It stops
+its processes and removes its folder on exit.
 """
 
 from __future__ import annotations
@@ -40,20 +40,22 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView, RunView
 
 LIVE_SHARE: Final = 4
-"""One in so many runs goes on at any time: the next starts when one has ended. So on a machine of
-any speed, many runs are at different steps when their owner dies."""
+"""One in this many runs is live at a time; a new run starts when another finishes.
+
+As a result, many runs are at different steps when their owner dies, however fast the machine is.
+"""
 
 TICK_SECONDS: Final = 0.02
 
 
 def run_demo(runs: int, *, keep: bool = False) -> int:
-    """Run the demo; return 0 if everything that it checks holds, else 1."""
+    """Run the demo. Return 0 if all checks pass, else 1."""
     return in_folder(lambda folder: _Demo(runs, folder).run(), keep=keep)
 
 
 @dataclass
 class _Demo:
-    """One run of the demo."""
+    """The state of one execution of the demo."""
 
     count: int
     folder: Path
@@ -63,7 +65,7 @@ class _Demo:
     shares: list[Future[None]] = field(default_factory=list)
 
     def run(self) -> int:
-        """Walk through the demo and return its exit code."""
+        """Run the demo and return its exit code."""
         workflows = asset("workflows")
         journal = self.folder / "journal"
         with (
@@ -93,7 +95,7 @@ class _Demo:
         )
         return self._last_line(verdict, takeover)
 
-    # -------------------------------------------------------------- acts
+    # -------------------------------------------------------------- phases
     def _form(self, nodes: Sequence[NodeProcess], screen: DemoScreen) -> None:
         form(nodes)
         names = ", ".join(f"{n.name} = node {n.number} (process {n.pid})" for n in nodes)
@@ -102,7 +104,7 @@ class _Demo:
     def _through_the_kill(
         self, nodes: Sequence[NodeProcess], watch: Watch, screen: DemoScreen
     ) -> tuple[Takeover, int]:
-        """Start the runs, kill the owner of most, start it again, wait for every end."""
+        """Start the runs, kill and restart the node that owns the most, and wait for all runs to finish."""
         with ThreadPoolExecutor(len(nodes)) as starters, _set_at_end(self.over):
             self.shares = [
                 starters.submit(self._start_share, nodes, n, watch) for n in range(len(nodes))
@@ -132,7 +134,7 @@ class _Demo:
         return takeover, before
 
     def _start_share(self, nodes: Sequence[NodeProcess], first: int, watch: Watch) -> None:
-        """Start every third run through one node, and through another if that one is gone."""
+        """Start every third run through one node, falling back to the other nodes if it is down."""
         with contextlib.ExitStack() as stack:
             clients = [
                 stack.enter_context(Client(node.url, timeout=3, patience=0)) for node in nodes
@@ -186,7 +188,7 @@ class _Demo:
         screen: DemoScreen,
         done: Callable[[list[RunView]], bool],
     ) -> None:
-        """Show what clients see until ``done`` says so."""
+        """Update the screen until ``done`` returns true. Raises `DemoFailed` on timeout or if a node exits."""
         end = time.monotonic() + PATIENCE_SECONDS
         while True:
             views = watch.runs()
@@ -195,7 +197,7 @@ class _Demo:
                 return
             for share in self.shares:
                 if share.done():
-                    share.result()  # What went wrong in a share is raised here.
+                    share.result()  # Re-raises the starter thread's exception, if any.
             for node in nodes:
                 if not node.killed and node.process is not None and node.process.poll() is not None:
                     raise DemoFailed(f"node {node.name} ended by itself:\n{node.end_of_log()}")
@@ -203,7 +205,7 @@ class _Demo:
                 raise DemoFailed(_stuck(views, self.count))
             time.sleep(TICK_SECONDS)
 
-    # -------------------------------------------------------------- the end
+    # -------------------------------------------------------------- verification
     def _verify(
         self, nodes: Sequence[NodeProcess], watch: Watch, journal: Path, screen: DemoScreen
     ) -> Verdict:
@@ -244,9 +246,9 @@ def _set_at_end(event: threading.Event) -> Iterator[None]:
         event.set()
 
 
-# ------------------------------------------------------------------ looking
+# ------------------------------------------------------------------ helpers
 def _share(views: list[RunView], count: int) -> float:
-    """Return which part of all steps is settled, judged by the runs that have ended already."""
+    """Estimate the fraction of all steps that are settled, from the mean length of the finished runs."""
     ended = [view.events for view in views if view.ended]
     if not ended:
         return 0.0
@@ -254,14 +256,14 @@ def _share(views: list[RunView], count: int) -> float:
 
 
 def _taken_over(takeover: Takeover, views: list[RunView], count: int) -> bool:
-    """Return whether the takeover is measured; `DemoFailed` if there is nothing left to measure."""
+    """Return whether the takeover has been measured. Raises `DemoFailed` if all runs finished without one."""
     if takeover.seconds is None and len(views) == count and all(view.ended for view in views):
         raise DemoFailed("no run of the killed owner was seen to go on under another one")
     return takeover.seconds is not None
 
 
 def _own_copies(client: Client, runs: Sequence[str]) -> Iterator[tuple[str, HistoryView]]:
-    """Yield the node's own history of each run, once it has the end; or what it has by then."""
+    """Yield the node's local history of each run, waiting until it is complete or a timeout expires."""
     end = time.monotonic() + PATIENCE_SECONDS / 4
     for run in runs:
         while True:
@@ -279,7 +281,7 @@ def _own_copies(client: Client, runs: Sequence[str]) -> Iterator[tuple[str, Hist
 
 
 def _attempts(journal: Path) -> Counter[str]:
-    """Return how often each idempotency key stands in the journal of the activities."""
+    """Count the occurrences of each idempotency key in the activities' journal."""
     try:
         return Counter(journal.read_text(encoding="utf-8").splitlines())
     except OSError:

@@ -1,7 +1,7 @@
-"""The orders of the demo: what each run is given, and what it must return.
+"""The inputs and expected results of the demo's runs.
 
-Every order differs, so a result that came to the wrong run is seen; none is large enough to wait
-for an approval.
+Every order is different, so a result delivered to the wrong run is detected. No order is large enough to need
+approval.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ PREFIX: Final = "order-"
 
 
 def order(number: int) -> tuple[str, str, dict[str, Value]]:
-    """Return the workflow, the run's id and the input of order ``number``."""
+    """Return the workflow name, run id and input for order ``number``."""
     run_id = f"{PREFIX}{number:03}"
     items: list[Value] = [
         {"sku": "tea", "qty": number % 7 + 1, "price": "4.50EUR"},
@@ -26,7 +26,7 @@ def order(number: int) -> tuple[str, str, dict[str, Value]]:
 
 
 def wrong(run_id: str, result: object) -> str | None:
-    """Return what is wrong with the result of a run, or None."""
+    """Return a description of the problem with a run's result, or None if it is correct."""
     if not isinstance(result, dict):
         return f"its result is {result!r:.60}, not a receipt"
     number = int(run_id.removeprefix(PREFIX))

@@ -1,4 +1,4 @@
-"""What clients see of the runs while the demo goes on: one asking thread for each node."""
+"""Poll the runs during the demo as a client would, with one thread per node."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 
 SLOW_SECONDS: Final = 0.05
 FAST_SECONDS: Final = 0.01
-"""How often each node is asked around the kill, which is how exact the takeover is measured."""
+"""The poll interval around the kill, and therefore the precision of the takeover time."""
 
 
 @dataclass
 class Takeover:
-    """Measures how long after a kill a run goes on under a new owner.
+    """Measures the time from a kill until a run continues under a new owner.
 
-    The clock ends at the first answer that shows a run of the killed owner with a new owner and
-    more events than before. "Before" is what was seen *after* the kill, so a step that the killed
-    owner had settled, and that was not seen yet, is not taken for the new owner's. ``runs`` are
-    those that it was seen to own when it was killed; others of its runs may turn up after it.
+    The clock stops at the first response in which one of the victim's runs has a new owner and more events than
+    its baseline. The baseline is the event count observed *after* the kill. Otherwise a step that the victim had
+    settled, but that had not been observed yet, would be credited to the new owner. ``runs`` are the runs that
+    the victim was known to own when it was killed; later responses may reveal more.
     """
 
     victim: int
@@ -41,7 +41,7 @@ class Takeover:
     _before: dict[str, int] = field(default_factory=dict)
 
     def see(self, view: RunView, now: float) -> None:
-        """Take one answer that arrived at ``now`` into account."""
+        """Record a view that was received at ``now``."""
         if self.seconds is not None:
             return
         before = self._before.get(view.id)
@@ -53,7 +53,7 @@ class Takeover:
 
 
 class Watch:
-    """The furthest view of each run, and every result that any node has acknowledged."""
+    """Tracks the latest view of each run, and every result that any node has acknowledged."""
 
     def __init__(self, nodes: Sequence[NodeProcess], limit: int) -> None:
         self.takeover: Takeover | None = None
@@ -70,7 +70,7 @@ class Watch:
         ]
 
     def __enter__(self) -> Watch:
-        """Start asking."""
+        """Start polling."""
         for thread in self._threads:
             thread.start()
         return self
@@ -81,28 +81,28 @@ class Watch:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Stop asking."""
+        """Stop polling."""
         self._end.set()
         for thread in self._threads:
             thread.join(2)
 
     def runs(self) -> list[RunView]:
-        """Return the furthest view of each run that any node has shown."""
+        """Return the latest view of each run, across all nodes."""
         with self._lock:
             return list(self._seen.values())
 
     def live(self, started: int) -> int:
-        """Return how many of so many started runs have not been seen to end."""
+        """Return how many of the ``started`` runs are not yet known to have finished."""
         with self._lock:
             return started - sum(view.ended for view in self._seen.values())
 
     def results(self) -> dict[str, bytes]:
-        """Return the JSON of each result that was shown to a client, by run."""
+        """Return each acknowledged result as JSON, keyed by run id."""
         with self._lock:
             return dict(self.acknowledged)
 
     def see(self, view: RunView, now: float) -> None:
-        """Take one answer of any node into account."""
+        """Record a view that any node returned at ``now``."""
         with self._lock:
             if self.takeover is not None:
                 self.takeover.see(view, now)
@@ -126,7 +126,7 @@ class Watch:
         try:
             views = client.list(limit=self._limit)
         except RaftoralError:
-            return  # between two leaders, or gone: the other nodes are asked too
+            return  # The node is down or has no leader; the other nodes are polled too.
         now = time.monotonic()
         for view in views:
             self.see(view, now)

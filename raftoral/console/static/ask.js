@@ -1,4 +1,4 @@
-// Asks before a change, and sends forms to the HTTP API as JSON.
+// Shows confirmation dialogs, and submits forms to the HTTP API as JSON.
 "use strict";
 
 function say(text) {
@@ -8,7 +8,7 @@ function say(text) {
   say.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
 }
 
-// Returns the text of the answer; throws its message.
+// Returns the response body as text. Throws an Error with the server's message if the request fails.
 async function call(url, body) {
   const answer = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
     .catch(() => { throw new Error("The node does not answer. It is safe to try again."); });
@@ -19,7 +19,7 @@ async function call(url, body) {
 (() => {
   const dialog = $("#ask"), base = document.body.dataset.base;
 
-  // What a person types is sent as it is: JavaScript would round large and decimal numbers.
+  // JSON input that is sent verbatim, because JavaScript would round large and decimal numbers.
   class Raw {
     constructor(field) {
       this.text = field.value;
@@ -31,7 +31,7 @@ async function call(url, body) {
 
   function bodyOf(form) {
     const body = JSON.parse(form.dataset.body ?? "{}"), once = form.dataset.once;
-    // The mark stays with the form, so pressing twice is one request.
+    // The idempotency key is stored on the form, so a second click is deduplicated.
     if (once) body[once] = form.mark ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
     for (const field of $$("[data-name]", form).filter(one => one.value)) {
       const [name, ...inner] = field.dataset.name.split("."), value = "text" in field.dataset ? field.value : new Raw(field);
@@ -68,7 +68,7 @@ async function call(url, body) {
       return location.reload();
     }
     say(await (form.dataset.each ? each(form) : one(form)));
-    form.inert = true; // Its mark is used, so other values would not arrive.
+    form.inert = true; // Its idempotency key is used up, so a resubmission with other values would be ignored.
     dialog.close();
     await live.refresh(true);
   }
@@ -94,6 +94,6 @@ async function call(url, body) {
     dialog.showModal();
   });
 
-  // A link from another site comes without the cookie. A reload by this page has it.
+  // Browsers omit the SameSite cookie when following a link from another site, but send it on a reload.
   if ($("#sign-in") && performance.getEntriesByType("navigation")[0].type === "navigate") location.reload();
 })();

@@ -1,4 +1,4 @@
-// Keeps a page up to date. The node sends HTML; elements with `data-live` are replaced by their id.
+// Keeps a page up to date. The node streams HTML, and each `data-live` element is replaced by the one with its id.
 "use strict";
 const $ = (query, at = document) => at.querySelector(query);
 const $$ = (query, at = document) => [...at.querySelectorAll(query)];
@@ -16,7 +16,7 @@ const live = (() => {
     return url;
   }
 
-  // Nothing moves under a hand: not what is pointed at, selected, open or being filled in.
+  // Defer the update of an element that is hovered, selected, expanded or being edited.
   function isHeld(old, fresh) {
     const links = one => $$("a", one).map(link => link.getAttribute("href")).join();
     const shifts = "shifts" in old.dataset && links(old) !== links(fresh);
@@ -74,7 +74,7 @@ const live = (() => {
 
   if (document.body.dataset.page !== "problem") {
     document.addEventListener("visibilitychange", listen);
-    setInterval(show, 1000); // What was held may be free now.
+    setInterval(show, 1000); // Apply deferred updates.
     listen();
   }
   return { refresh };

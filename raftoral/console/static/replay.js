@@ -1,5 +1,5 @@
-// The picture with runs on it, and the slider that moves picture, steps, values and source.
-// All words come from the node, and are only ever set as text.
+// Overlays runs on the workflow diagram, and syncs the diagram, steps, values and source with the event slider.
+// Strings from the node are always inserted as text, never as HTML.
 "use strict";
 (() => {
   const pane = $("#picture");
@@ -13,7 +13,7 @@
     return made;
   }
 
-  // ---------------------------------------------------------------- the picture
+  // ---------------------------------------------------------------- the diagram
   const svg = $("svg", pane) ?? make("svg"), width = svg.viewBox.baseVal?.width ?? 0;
   Object.assign(svg.style, { minWidth: `${width * 0.72}px`, maxWidth: `${width * 1.1}px`, margin: "auto" });
   const shapes = $$(".n", svg).map(element => ({
@@ -69,7 +69,7 @@
     const steps = shapes.filter(one => one.is("step")), nameOf = shape => shape.element.lastElementChild.textContent.split(" ")[0];
     const sum = (key, value) => $$("#stands tr").reduce((all, row) => all + (row.dataset[key] === value ? +row.dataset.runs : 0), 0);
     for (const shape of steps) {
-      // A failed run knows only the name of its activity, which may stand in two places.
+      // A failure records only the activity's name, which is ambiguous if several steps call that activity.
       const isUnique = nameOf(shape) && steps.filter(one => nameOf(one) === nameOf(shape)).length === 1;
       const runs = sum("line", `${parseInt(shape.place)}`), failed = isUnique && sum("failed", nameOf(shape));
       shape.element.classList.toggle("here", runs > 0);
@@ -120,7 +120,7 @@
     if (!mine.has(first)) mine.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
     try {
       const found = await mine.get(first), stop = found.stops.find(one => one.position === +slider.value);
-      if (mine !== windows || !stop) return; // The slider or the run has moved on.
+      if (mine !== windows || !stop) return; // Stale response: the slider or the run has changed.
       replay = found;
       show(stop);
     } catch (error) {
@@ -129,7 +129,7 @@
     }
   }
 
-  // A window is fetched once the slider rests, so that dragging over 10,000 events asks for little.
+  // Debounce fetching windows of events, so that dragging across 10,000 events sends few requests.
   function go(at, restMs = 0) {
     slider.value = at;
     const first = slider.value - (slider.value - 1) % WINDOW, isHere = windows.has(first);
