@@ -56,12 +56,12 @@ class Caller(NamedTuple):
 
     def require(self, scopes: str) -> None:
         """Raise `Forbidden` unless the caller has all of the space-separated ``scopes``."""
-        if lacks := [each for each in scopes.split() if each not in self.scopes]:
+        if missing := [each for each in scopes.split() if each not in self.scopes]:
             raise errors.Forbidden(
-                f"this needs the scope {' and '.join(lacks)}; {self.name} has {', '.join(self.scopes)}"
+                f"this needs the scope {' and '.join(missing)}; {self.name} has {', '.join(self.scopes)}"
             )
 
-    def may_filter(self, where: str) -> None:
+    def check_filter(self, where: str) -> None:
         """Raise `Forbidden` if a filter uses checkpoints and the caller lacks the ``values`` scope.
 
         Otherwise the caller could guess hidden values by filtering on them.
@@ -72,11 +72,11 @@ class Caller(NamedTuple):
             if where_of(where).cells:
                 self.require("values")
 
-    def sees(self, answer: T) -> T:
+    def redacted(self, result: T) -> T:
         """Return a result, with its values redacted unless the caller has the ``values`` scope."""
-        return answer if "values" in self.scopes else redact(answer)
+        return result if "values" in self.scopes else redact(result)
 
-    def hears(self, error: Exception) -> Exception:
+    def redacted_error(self, error: Exception) -> Exception:
         """Return an error, redacted unless the caller has the ``values`` scope. Some messages quote a run's values."""
         return error if "values" in self.scopes else redact_error(error)
 
@@ -96,10 +96,10 @@ async def caller_of(node: Served, request: Request) -> Caller:
     """Authenticate an HTTP request."""
     token, (trusted, certificate) = bearer(request.headers), peer_of(request)
     peer = Peer(trusted or request.app.state.trusted, certificate)
-    return await caller_by(node, (cookie(request) or None) if token is None else token, peer)
+    return await authenticate(node, (cookie(request) or None) if token is None else token, peer)
 
 
-async def caller_by(node: Served, token: str | None, peer: Peer) -> Caller:
+async def authenticate(node: Served, token: str | None, peer: Peer) -> Caller:
     """Authenticate by token, else by certificate, else by trusted connection. Raises `Unauthenticated`."""
     if token is not None:
         found = await node.check_token(digest_of(token.strip()))
@@ -110,7 +110,7 @@ async def caller_by(node: Served, token: str | None, peer: Peer) -> Caller:
         )
     if peer.certificate:
         await node.check_certificate(serial_of(peer.certificate))
-        return _certified(peer.certificate)
+        return _caller_from_certificate(peer.certificate)
     if peer.trusted:
         return Caller(peer.trusted, SCOPES)
     raise errors.Unauthenticated(
@@ -127,12 +127,12 @@ def cookie_name(request: Request) -> str:
 
 def cookie(request: Request) -> str:
     """Return the token in the console's cookie. Returns "" for cross-origin requests other than following a link."""
-    is_own = request.headers.get("sec-fetch-site", "none") in ("same-origin", "none")
+    is_same_origin = request.headers.get("sec-fetch-site", "none") in ("same-origin", "none")
     is_link = request.method == "GET" and request.headers.get("sec-fetch-mode") == "navigate"
-    return request.cookies.get(cookie_name(request), "") if is_own or is_link else ""
+    return request.cookies.get(cookie_name(request), "") if is_same_origin or is_link else ""
 
 
-def _certified(certificate: dict[str, Any]) -> Caller:
+def _caller_from_certificate(certificate: dict[str, Any]) -> Caller:
     """Return the caller for a verified certificate.
 
     A client's scopes are the organizational units of its subject. A node has all scopes, since it can write to
@@ -153,7 +153,7 @@ def _certified(certificate: dict[str, Any]) -> Caller:
     return Caller(f"certificate {serial_of(certificate)} ({name})", scopes, name)
 
 
-def note(caller: Caller, what: str, where: str, outcome: str) -> None:
+def write_audit_record(caller: Caller, what: str, where: str, outcome: str) -> None:
     """Write the audit record for a request that changes state, or tries to. Payloads are never logged."""
     what = without_tokens(what)
     fields = {"who": caller.name, "what": what[:500], "source": where, "outcome": outcome}

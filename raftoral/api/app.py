@@ -20,8 +20,8 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from raftoral.api import access, bodies, console, serving
-from raftoral.api.endpoints import ENDPOINTS, Segments, named, quoted
-from raftoral.api.failures import answer_for, refusal
+from raftoral.api.endpoints import ENDPOINTS, Segments, loggable_path, path_param
+from raftoral.api.failures import error_response, refusal
 from raftoral.api.guard import Guard
 from raftoral.api.streams import stopping, streamed, wait_seconds
 from raftoral.codec import MEDIA_TYPE, TAGS_HEADER, pack_message, untagged
@@ -58,10 +58,10 @@ def application(
     Set the application's ``state.stopping`` event before stopping the server, so that streams end. A ``mounted``
     application ends its streams on a timer instead.
     """
-    plain = {"/livez": _live, "/readyz": _ready, "/healthz": _ready, "/openapi.json": _openapi}
+    probes = {"/livez": _live, "/readyz": _ready, "/healthz": _ready, "/openapi.json": _openapi}
     table: list[tuple[str, str, Any]]
     table = [(kind.spec.method, kind.spec.path, partial(_operation, kind)) for kind in OPERATIONS]
-    table += [("GET", path, handler) for path, handler in plain.items()]
+    table += [("GET", path, handler) for path, handler in probes.items()]
     routes = [
         Route(path, partial(_respond, node, handler), methods=[method])
         for method, path, handler in table
@@ -86,21 +86,21 @@ def application(
     return app
 
 
-def _doing(request: Request) -> str:
+def _describe(request: Request) -> str:
     return without_tokens(f"{request.method} {request.url.path}")
 
 
 async def _operation(kind: type[base.Call], node: Served, request: Request) -> Response:
     async def read() -> base.Request:
         body = await bodies.read_body(request) if request.method in ("POST", "PUT") else {}
-        segments = [named(request, each.wire) for each in kind.spec.at("path")]
+        segments = [path_param(request, each.wire) for each in kind.spec.at("path")]
         return base.Request(segments, dict(request.query_params), body, dict(request.headers))
 
     incoming = serving.Incoming(
         partial(access.caller_of, node, request),
         read,
         request.headers,
-        quoted(request),
+        loggable_path(request),
         request.client.host if request.client else "this machine",
         wait_seconds(request),
         is_worker=bool(access.peer_of(request).trusted),
@@ -112,7 +112,7 @@ async def _operation(kind: type[base.Call], node: Served, request: Request) -> R
         wait_ms = request.query_params.get("wait_ms")
         seconds = int(wait_ms) / 1000 if wait_ms else None
         return await streamed(
-            response, _doing(request), stopping(request), seconds, pack=_packer(request)
+            response, _describe(request), stopping(request), seconds, pack=_packer(request)
         )
     if isinstance(response, str) and not exact:
         return Response(response, media_type="text/plain; version=0.0.4")
@@ -136,18 +136,20 @@ def _encoded(request: Request, body: object, status: int = 200) -> Response:
 async def _respond(
     node: Served, handler: Callable[[Served, Request], Awaitable[Response]], request: Request
 ) -> Response:
-    doing = _doing(request)
+    operation = _describe(request)
     try:
         return await handler(node, request)
     except asyncio.CancelledError:
         # A stopping server cancelled this request. Respond with an error so that the client tries another node.
-        if (stops := request.app.state.stopping) is None or not stops.is_set():
+        if (event := request.app.state.stopping) is None or not event.is_set():
             raise
-        return answer_for(NodeStopped("this node stops; ask again, or ask another node"), doing)
+        return error_response(
+            NodeStopped("this node stops; ask again, or ask another node"), operation
+        )
     except ClientDisconnect:
         return Response(status_code=400)  # Never delivered.
     except Exception as error:
-        return answer_for(error, doing, exact=bodies.is_exact(request, "accept"))
+        return error_response(error, operation, exact=bodies.is_exact(request, "accept"))
 
 
 async def _live(_node: Served, request: Request) -> Response:

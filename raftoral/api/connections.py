@@ -30,32 +30,32 @@ if TYPE_CHECKING:
 
 REQUEST_SECONDS: Final = 20.0
 """The time allowed to receive a complete request, from the start of the connection or the request's first byte."""
-SAY_EVERY_SECONDS: Final = 60.0
+LOG_INTERVAL_SECONDS: Final = 60.0
 
 log = logging.getLogger("raftoral.api")
 
 
-class Door:
+class ConnectionLimiter:
     """Limits the number of connections to one server, identifies their peers, and logs refusals."""
 
     def __init__(
-        self, most: int, *, trusts_user: bool, clock: Callable[[], float] = monotonic
+        self, limit: int, *, trusts_user: bool, clock: Callable[[], float] = monotonic
     ) -> None:
-        """Allow ``most`` concurrent connections. With ``trusts_user``, this OS user needs no token on loopback."""
-        self._most = most
+        """Allow ``limit`` concurrent connections. With ``trusts_user``, this OS user needs no token on loopback."""
+        self._limit = limit
         self._trusts_user = trusts_user
         self.handshakes: set[asyncio.Task[None]] = set()
         self._clock = clock
         self._refused = 0
-        self._say_at = clock()
+        self._next_log_at = clock()
 
-    def is_full(self, there: int) -> bytes | None:
+    def rejection(self, count: int) -> bytes | None:
         """Return a raw 503 response if the connections, including the new one, exceed the limit; else None."""
-        if there + len(self.handshakes) <= self._most:
+        if count + len(self.handshakes) <= self._limit:
             return None
-        why = f"this node has {self._most} HTTP connections, and takes no more; try again later"
-        self.note(why)
-        body = to_json({"error": {"code": "unavailable", "message": why}})
+        reason = f"this node has {self._limit} HTTP connections, and takes no more; try again later"
+        self.log_refusal(reason)
+        body = to_json({"error": {"code": "unavailable", "message": reason}})
         return (
             b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n"
             b"connection: close\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body)
@@ -66,60 +66,64 @@ class Door:
         sock, address = transport.get_extra_info("socket"), transport.get_extra_info("peername")
         if sock.family == socket.AF_UNIX:
             return Peer("the owner of the Unix socket")
-        is_own = (
+        is_same_user = (
             self._trusts_user and address and is_loopback(address[0]) and stranger(sock) is None
         )
-        return Peer("the user of the node" if is_own else "", transport.get_extra_info("peercert"))
+        return Peer(
+            "the user of the node" if is_same_user else "", transport.get_extra_info("peercert")
+        )
 
-    def note(self, why: str) -> None:
+    def log_refusal(self, reason: str) -> None:
         """Log a refusal, at most once a minute, so that a flood cannot fill the disk."""
         self._refused += 1
         now = self._clock()
-        if now >= self._say_at:
-            log.warning("refused %d HTTP connections, the last one because: %s", self._refused, why)
-            self._refused, self._say_at = 0, now + SAY_EVERY_SECONDS
+        if now >= self._next_log_at:
+            log.warning(
+                "refused %d HTTP connections, the last one because: %s", self._refused, reason
+            )
+            self._refused, self._next_log_at = 0, now + LOG_INTERVAL_SECONDS
 
 
 class Protocol(H11Protocol):
     """An HTTP connection that is subject to the connection limit and the request timeout."""
 
-    def __init__(self, door: Door, **given: Any) -> None:
-        super().__init__(**given)
-        self._door = door
-        self._late: asyncio.TimerHandle | None = None
+    def __init__(self, limiter: ConnectionLimiter, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self._limiter = limiter
+        self._request_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Accept the connection, or respond with 503 if the server is full."""
         super().connection_made(transport)
         close_in_forks(transport.get_extra_info("socket").fileno())
-        if (answer := self._door.is_full(len(self.connections))) is not None:
-            transport.write(answer)
+        if (response := self._limiter.rejection(len(self.connections))) is not None:
+            transport.write(response)
             transport.close()  # Close immediately, to release the file descriptor.
             return
-        self.app_state = {PEER: self._door.peer(transport)}
-        self._watch()
+        self.app_state = {PEER: self._limiter.peer(transport)}
+        self._update_timer()
 
     def data_received(self, data: bytes) -> None:
         """Process the data and update the request timer."""
         super().data_received(data)
-        self._watch()
+        self._update_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request timer."""
         super().connection_lost(exc)
-        self._unwatch()
+        self._cancel_timer()
 
-    def _watch(self) -> None:
+    def _update_timer(self) -> None:
         """Keep the request timer running until the whole request, including its body, has arrived."""
         if self.conn.their_state not in (h11.IDLE, h11.SEND_BODY):
-            self._unwatch()
-        elif self._late is None:
-            self._late = self.loop.call_later(REQUEST_SECONDS, self.transport.close)
+            self._cancel_timer()
+        elif self._request_timer is None:
+            self._request_timer = self.loop.call_later(REQUEST_SECONDS, self.transport.close)
 
-    def _unwatch(self) -> None:
-        if self._late is not None:
-            self._late.cancel()
-            self._late = None
+    def _cancel_timer(self) -> None:
+        if self._request_timer is not None:
+            self._request_timer.cancel()
+            self._request_timer = None
 
 
 class Https:
@@ -149,24 +153,24 @@ class Handshake(asyncio.Protocol):
     asyncio's own TLS server would not count these connections, so clients that send nothing could exceed the limit.
     """
 
-    def __init__(self, https: Https, door: Door, **given: Any) -> None:
-        self._https, self._door, self._http = https, door, Protocol(door, **given)
-        self._early = b""
+    def __init__(self, https: Https, limiter: ConnectionLimiter, **kwargs: Any) -> None:
+        self._https, self._limiter, self._http = https, limiter, Protocol(limiter, **kwargs)
+        self._buffered = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake, or abort the connection if the server is full."""
         plain = cast("asyncio.Transport", transport)
-        if self._door.is_full(len(self._http.connections) + 1):
+        if self._limiter.rejection(len(self._http.connections) + 1):
             plain.abort()
             return
         plain.pause_reading()
         task = asyncio.create_task(self._secure(plain))
-        self._door.handshakes.add(task)
-        task.add_done_callback(self._door.handshakes.discard)
+        self._limiter.handshakes.add(task)
+        task.add_done_callback(self._limiter.handshakes.discard)
 
     def data_received(self, data: bytes) -> None:
         """Buffer request data that arrives together with the end of the handshake."""
-        self._early += data
+        self._buffered += data
 
     async def _secure(self, plain: asyncio.Transport) -> None:
         try:
@@ -178,10 +182,10 @@ class Handshake(asyncio.Protocol):
                 ssl_handshake_timeout=REQUEST_SECONDS,
             )
         except OSError as error:
-            self._door.note(f"TLS fails: {error}")
+            self._limiter.log_refusal(f"TLS fails: {error}")
             return
         if secured is not None and not plain.is_closing():
             secured.set_protocol(self._http)
             self._http.connection_made(secured)
-            if self._early and not secured.is_closing():
-                self._http.data_received(self._early)
+            if self._buffered and not secured.is_closing():
+                self._http.data_received(self._buffered)

@@ -19,8 +19,8 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from raftoral.api import access, bodies
-from raftoral.api.endpoints import named
-from raftoral.api.failures import answer_for, problem_of, status_of
+from raftoral.api.endpoints import path_param
+from raftoral.api.failures import error_response, problem_of, status_of
 from raftoral.api.guard import host_of
 from raftoral.api.streams import Message, stopping, streamed
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
@@ -52,8 +52,8 @@ PAGES: Final = {
     "/cluster": "cluster",
 }
 STREAMS_MAX: Final = 100
-ANSWERS_KEPT: Final = 256
-READ_S: Final = 90.0
+CACHE_SIZE: Final = 256
+READ_TIMEOUT_S: Final = 90.0
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
@@ -62,7 +62,7 @@ def routes(node: Served) -> list[Route]:
     console = Console(node)
     return [
         *(Route(path, partial(console.page, name)) for path, name in PAGES.items()),
-        Route("/runs", _find),
+        Route("/runs", _redirect_to_run),
         Route("/runs/{id}/export", console.export),
         Route("/static/{id}", console.asset),
         Route("/session", console.sign_in, methods=["POST"]),
@@ -74,7 +74,7 @@ class Console:
 
     def __init__(self, node: Served) -> None:
         self._node = node
-        self._answers: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
+        self._cache: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
         self._streams: WeakSet[Any] = WeakSet()
         self._render: Any = None
 
@@ -97,12 +97,12 @@ class Console:
             return await streamed(changes, f"page {name}", stopping(request), None)
         except Exception as error:
             status = status_of(error) if isinstance(error, RaftoralError) else 500
-            names = _around(request, live=False) | {
+            variables = _common_variables(request, live=False) | {
                 "status": status,
                 **problem_of(error, f"page {name}"),
             }
             response = HTMLResponse(
-                await (await self._renderer()).html("problem", names), status, HEADERS
+                await (await self._renderer()).html("problem", variables), status, HEADERS
             )
             if isinstance(error, Unauthenticated) and access.cookie(request):
                 _set_cookie(request, response, "")
@@ -113,10 +113,10 @@ class Console:
         last, pause = "", 0.5
         while True:
             await asyncio.sleep(pause)
-            began = time.monotonic()
+            started = time.monotonic()
             text = await self._html(name, request, live=True)
             # A run's page updates every second. The other pages are more expensive, especially with a filter.
-            pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - began))
+            pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - started))
             if text != last:
                 yield Message("page", last := text)
 
@@ -124,56 +124,58 @@ class Console:
         request.state.caller = await access.caller_of(self._node, request)
         request.state.caller.require("read")
         render, read = await self._renderer(), partial(self._read, request)
-        names = _around(request, live=live)
-        about = named(request) if request.path_params else ""
-        names |= await getattr(render.pages, name)(read, about, request.query_params)
+        variables = _common_variables(request, live=live)
+        subject = path_param(request) if request.path_params else ""
+        variables |= await getattr(render.pages, name)(read, subject, request.query_params)
         with suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
-                names["nodes"] = (await read("status", keep_s=5)).nodes
-        return str(await render.html(name, names))
+                variables["nodes"] = (await read("status", max_age_s=5)).nodes
+        return str(await render.html(name, variables))
 
     async def _read(
         self,
         request: Request,
         method: str,
         *args: Any,
-        keep_s: float = 0,
-        of: object = None,
+        max_age_s: float = 0,
+        cache_key: object = None,
         **kwargs: Any,
     ) -> Any:
         """Implement `raftoral.console.pages.Read` for the caller of ``request``."""
         caller: access.Caller = request.state.caller
-        caller.may_filter(kwargs.get("where", ""))
-        key, now = (method, args, *kwargs.items(), of), time.monotonic()
-        began, task = self._answers.pop(key, (now, None))
+        caller.check_filter(kwargs.get("where", ""))
+        key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
+        started, task = self._cache.pop(key, (now, None))
         if (
-            not keep_s
+            not max_age_s
             or request.headers.get("x-raftoral-fresh")
-            or _is_old(task, now - began, keep_s)
+            or _is_stale(task, now - started, max_age_s)
         ):
-            began, task = now, asyncio.create_task(self._timed(method, args, kwargs))
+            started, task = now, asyncio.create_task(self._timed_call(method, args, kwargs))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
         assert task is not None
-        if keep_s:
-            self._answers[key] = began, task
-            if len(self._answers) > ANSWERS_KEPT:
-                del self._answers[next(iter(self._answers))]
+        if max_age_s:
+            self._cache[key] = started, task
+            if len(self._cache) > CACHE_SIZE:
+                del self._cache[next(iter(self._cache))]
         try:
-            return caller.sees((await (asyncio.shield(task) if keep_s else task))[0])
+            return caller.redacted((await (asyncio.shield(task) if max_age_s else task))[0])
         except RaftoralError as error:
-            raise caller.hears(error) from None
+            raise caller.redacted_error(error) from None
 
-    async def _timed(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
-        began = time.monotonic()
+    async def _timed_call(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
+        started = time.monotonic()
         try:
-            async with asyncio.timeout(READ_S):
-                return await getattr(self._node, method)(*args, **kwargs), time.monotonic() - began
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                return await getattr(self._node, method)(
+                    *args, **kwargs
+                ), time.monotonic() - started
         except TimeoutError:
             raise LimitExceeded("this takes too long; choose a workflow or a status") from None
 
     async def asset(self, request: Request) -> Response:
         """Return a static file. Pages add a digest to its URL, so browsers may cache it."""
-        name = named(request)
+        name = path_param(request)
         if (data := (await self._renderer()).assets().get(name)) is None:
             return Response(status_code=404)
         headers = HEADERS | {"cache-control": "max-age=3600"}
@@ -183,9 +185,9 @@ class Console:
         """Return a history as a file for the debugger."""
         try:
             (await access.caller_of(self._node, request)).require("read values")
-            data = write_rhx(await self._node.history(named(request)))
+            data = write_rhx(await self._node.history(path_param(request)))
         except RaftoralError as error:
-            return answer_for(error, "export")
+            return error_response(error, "export")
         return Response(data, 200, HEADERS, "application/octet-stream")
 
     async def sign_in(self, request: Request) -> Response:
@@ -195,20 +197,24 @@ class Console:
             if token := arguments.checked("token", arguments.text, given).strip():
                 await self._node.check_token(digest_of(token))
         except RaftoralError as error:
-            return answer_for(error, "sign in")
+            return error_response(error, "sign in")
         response = Response(b"{}", 200, HEADERS, "application/json")
         _set_cookie(request, response, token)
         return response
 
 
-def _is_old(task: asyncio.Task[tuple[object, float]] | None, age_s: float, keep_s: float) -> bool:
+def _is_stale(
+    task: asyncio.Task[tuple[object, float]] | None, age_s: float, max_age_s: float
+) -> bool:
     """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
     if task is None or not task.done():
         return task is None
-    return task.cancelled() or task.exception() is not None or age_s > keep_s + 5 * task.result()[1]
+    return (
+        task.cancelled() or task.exception() is not None or age_s > max_age_s + 5 * task.result()[1]
+    )
 
 
-async def _find(request: Request) -> Response:
+async def _redirect_to_run(request: Request) -> Response:
     run_id = quote(request.query_params.get("id", "").strip(), safe="")
     return RedirectResponse(f"{_base(request)}/{run_id and 'runs/'}{run_id}", 303)
 
@@ -217,7 +223,7 @@ def _base(request: Request) -> str:
     return quote(request.scope.get("root_path", "")).rstrip("/")
 
 
-def _around(request: Request, *, live: bool) -> dict[str, Any]:
+def _common_variables(request: Request, *, live: bool) -> dict[str, Any]:
     """Return the template variables that every page needs."""
     return {
         "base": _base(request),

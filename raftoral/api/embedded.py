@@ -104,7 +104,7 @@ class Node(SharedNode):  # noqa: D101
             yield
 
 
-def _like(
+def _with_signature_of(
     model: Callable[Concatenate[Any, P], None],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Copy the signature of ``model`` to a method that forwards its arguments, for `help` and type checkers."""
@@ -122,7 +122,7 @@ class BlockingNode(BlockingCalls):
     __doc__ = with_arguments(__doc__, Node)
     node: Node
 
-    @_like(Node.__init__)
+    @_with_signature_of(Node.__init__)
     def __init__(self, *args: Any, **options: Any) -> None:
         self.node = Node(*args, **options)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -130,7 +130,7 @@ class BlockingNode(BlockingCalls):
         self._process = os.getpid()
         self._deferred = False
         """Whether the start is deferred until the first call."""
-        self._starting: dict[int, threading.Lock] = {}
+        self._start_locks: dict[int, threading.Lock] = {}
         """One lock per process id, because a fork may happen while a lock is held."""
 
     # -------------------------------------------------------------- lifecycle
@@ -151,14 +151,14 @@ class BlockingNode(BlockingCalls):
         with self._lock():
             if self._loop is not None and not self._is_forked():
                 raise UsageError("this node is already started")
-            how = startup()
-            if how.client:
+            mode = startup()
+            if mode.client:
                 self.node.role = "client"
             elif self.node.role is not None:
-                how = Startup(deferred=how.deferred and self.node.role == "client")
-            self.node.command, self._deferred = how.command, how.deferred
-            if not how.deferred:
-                self._begin()
+                mode = Startup(deferred=mode.deferred and self.node.role == "client")
+            self.node.command, self._deferred = mode.command, mode.deferred
+            if not mode.deferred:
+                self._start_node()
         return self
 
     def _is_forked(self) -> bool:
@@ -166,32 +166,32 @@ class BlockingNode(BlockingCalls):
         return self._process != os.getpid() and self._loop is not None
 
     def _lock(self) -> threading.Lock:
-        return self._starting.setdefault(os.getpid(), threading.Lock())
+        return self._start_locks.setdefault(os.getpid(), threading.Lock())
 
-    def _begin(self) -> None:
+    def _start_node(self) -> None:
         self._loop, self._thread = loop_in_thread("raftoral-application")
         try:
             asyncio.run_coroutine_threadsafe(self.node.start(), self._loop).result()
         except BaseException:
-            self._end_thread()
+            self._stop_thread()
             raise
         self._process, self._deferred = os.getpid(), False
-        atexit.register(self._end, self._process)
+        atexit.register(self._stop_at_exit, self._process)
 
     def stop(self) -> None:
         """Stop the node. Runs continue elsewhere, or here after the next start."""
-        atexit.unregister(self._end)
+        atexit.unregister(self._stop_at_exit)
         self._deferred = False
         if self._loop is not None and not self._is_forked():
             self._wait(self.node.stop())
-            self._end_thread()
+            self._stop_thread()
 
-    def _end(self, process: int) -> None:
+    def _stop_at_exit(self, process: int) -> None:
         """Stop the node at interpreter exit, except in a forked child, which has no node to stop."""
         if os.getpid() == process:
             self.stop()
 
-    def _end_thread(self) -> None:
+    def _stop_thread(self) -> None:
         loop, thread = self._loop, self._thread
         self._loop = self._thread = None
         assert loop is not None
@@ -245,7 +245,7 @@ class BlockingNode(BlockingCalls):
             try:
                 with self._lock():
                     if self._deferred or self._is_forked():
-                        self._begin()
+                        self._start_node()
             except BaseException:
                 work.close()
                 raise

@@ -1,7 +1,7 @@
 """Derive the endpoint table for OpenAPI, gRPC and the docs from the operations, and handle slashes in paths.
 
 An encoded slash (``%2F``) is part of a name, such as the id of a child run. `Segments` replaces it with a
-placeholder so that routing does not split there, and `named` restores it.
+placeholder so that routing does not split there, and `path_param` restores it.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ class Endpoint:
     path: str
     scopes: str
     summary: str
-    answer: type
+    response: type
     operation: type[Call] | None = None
     description: str = ""
 
     @property
     def stream(self) -> bool:
-        """Whether the response is a stream of events, each of type ``answer``."""
-        return issubclass(self.operation or object, Stream) and self.answer is not bytes
+        """Whether the response is a stream of events, each of type ``response``."""
+        return issubclass(self.operation or object, Stream) and self.response is not bytes
 
     @property
     def query(self) -> list[tuple[str, type]]:
@@ -60,7 +60,7 @@ class Endpoint:
         if self.operation is None or self.method not in ("POST", "PUT"):
             return None
         spec = self.operation.spec
-        fields = [*map(_described, spec.at("body"))]
+        fields = [*map(_dataclass_field, spec.at("body"))]
         name = spec.body if fields else "EmptyRequest"
         if name not in _bodies:
             _bodies[name] = make_dataclass(name, fields, kw_only=True)
@@ -68,7 +68,7 @@ class Endpoint:
         return _bodies[name]
 
 
-def _described(each: Field) -> tuple[Any, ...]:
+def _dataclass_field(each: Field) -> tuple[Any, ...]:
     kind, default = each.kind.wire, each.default
     if default is REQUIRED:
         return each.wire, kind
@@ -81,8 +81,8 @@ def _described(each: Field) -> tuple[Any, ...]:
 
 def _endpoint(kind: type[Call]) -> Endpoint:
     spec, name = kind.spec, re.sub(r"(?<=.)([A-Z])", r"_\1", kind.__name__).lower()
-    summary, _, more = inspect.cleandoc(kind.__doc__ or "").partition("\n\n")
-    description = more.replace("\n", " ")
+    summary, _, rest = inspect.cleandoc(kind.__doc__ or "").partition("\n\n")
+    description = rest.replace("\n", " ")
     return Endpoint(
         name, spec.method, spec.path, spec.scopes, summary, spec.response, kind, description
     )
@@ -115,11 +115,11 @@ class Segments:
         await self._app(scope, receive, send)
 
 
-def named(request: Request, name: str = "id") -> str:
+def path_param(request: Request, name: str = "id") -> str:
     """Return a path parameter, with its slashes restored."""
     return str(request.path_params[name]).replace(_SLASH, "/")
 
 
-def quoted(request: Request) -> str:
+def loggable_path(request: Request) -> str:
     """Return the path for logging, with slashes inside names encoded as ``%2F``."""
     return str(request.scope["path"]).replace(_SLASH, "%2F")

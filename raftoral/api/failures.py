@@ -60,13 +60,13 @@ def refusal(
     return _response(status, {"code": code, "message": message}, headers)
 
 
-def answer_for(error: Exception, doing: str, *, exact: bool = False) -> Response:
-    """Return the response for an error that a handler raised. ``doing`` describes the request, for the log.
+def error_response(error: Exception, operation: str, *, exact: bool = False) -> Response:
+    """Return the response for an error that a handler raised. ``operation`` describes the request, for the log.
 
     With ``exact``, error details are encoded with `raftoral.codec`, which preserves their types.
     """
     status = status_of(error) if isinstance(error, errors.RaftoralError) else 500
-    return _response(status, problem_of(error, doing), exact=exact)
+    return _response(status, problem_of(error, operation), exact=exact)
 
 
 def _response(
@@ -86,10 +86,10 @@ def _response(
     return Response(to_json({"error": problem}), status, headers, "application/json")
 
 
-def problem_of(error: Exception, doing: str) -> dict[str, Any]:
+def problem_of(error: Exception, operation: str) -> dict[str, Any]:
     """Return the fields of an error for the response body. Unexpected errors are logged and masked."""
     if isinstance(error, errors.RaftoralError):
         return errors.to_fields(error)
-    log.error("%s failed unexpectedly", doing, exc_info=error)
+    log.error("%s failed unexpectedly", operation, exc_info=error)
     message = "an unexpected error happened on the node; its log has the details"
     return {"code": "internal", "message": message}

@@ -102,35 +102,41 @@ def _credentials(files: TlsFiles) -> Any:
 class _Method:
     def __init__(self, node: Served, name: str, endpoint: Endpoint) -> None:
         self._node, self._name, self._endpoint = node, name, endpoint
-        self._asked, self._answer = proto.classes_of(name)
+        self._request_type, self._response_type = proto.classes_of(name)
         self._peer = access.Peer("any caller" if node.config.trust == "all" else "")
 
     def handler(self) -> Any:
-        if self._endpoint.stream or self._endpoint.answer is bytes:
+        if self._endpoint.stream or self._endpoint.response is bytes:
             return grpc.unary_stream_rpc_method_handler(
-                self._many, self._asked.FromString, self._answer.SerializeToString
+                self._streaming,
+                self._request_type.FromString,
+                self._response_type.SerializeToString,
             )
         return grpc.unary_unary_rpc_method_handler(
-            self._one, self._asked.FromString, self._answer.SerializeToString
+            self._unary, self._request_type.FromString, self._response_type.SerializeToString
         )
 
-    async def _one(self, asked: Any, context: Any) -> Any:
-        (answer,) = [each async for each in self._many(asked, context)]
-        return answer
+    async def _unary(self, request: Any, context: Any) -> Any:
+        (response,) = [each async for each in self._streaming(request, context)]
+        return response
 
-    async def _many(self, asked: Any, context: Any) -> AsyncIterator[Any]:
+    async def _streaming(self, request: Any, context: Any) -> AsyncIterator[Any]:
         try:
             kind = self._endpoint.operation
             assert kind is not None, "only operations are methods"
-            answer = await serving.serve(self._node, kind, self._incoming(asked, context))
-            if self._endpoint.answer is bytes:
-                async for part in answer:
-                    yield self._answer(data=part)
-            elif isinstance(answer, AsyncIterator):
-                async for message in answer:
-                    yield self._answer(**proto.fields_of(message.body, self._answer.DESCRIPTOR))
+            response = await serving.serve(self._node, kind, self._incoming(request, context))
+            if self._endpoint.response is bytes:
+                async for part in response:
+                    yield self._response_type(data=part)
+            elif isinstance(response, AsyncIterator):
+                async for message in response:
+                    yield self._response_type(
+                        **proto.fields_of(message.body, self._response_type.DESCRIPTOR)
+                    )
             else:
-                yield self._answer(**proto.fields_of(answer, self._answer.DESCRIPTOR))
+                yield self._response_type(
+                    **proto.fields_of(response, self._response_type.DESCRIPTOR)
+                )
         except Exception as error:
             problem = problem_of(error, self._name)
             code = _CODES.get(
@@ -142,17 +148,17 @@ class _Method:
                 (("raftoral-code", problem["code"]),),
             )
 
-    def _incoming(self, asked: Any, context: Any) -> serving.Incoming:
-        endpoint, given = self._endpoint, proto.given_in(asked)
-        parts = {name: given.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
-        query = {name: str(given.pop(name)) for name, _ in endpoint.query if name in given}
+    def _incoming(self, request: Any, context: Any) -> serving.Incoming:
+        endpoint, fields = self._endpoint, proto.set_fields(request)
+        parts = {name: fields.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
+        query = {name: str(fields.pop(name)) for name, _ in endpoint.query if name in fields}
         headers = {key: value for key, value in context.invocation_metadata() if key in _HEADERS}
 
         async def read() -> Request:
-            return Request([*parts.values()], query, proto.parsed(given), {})
+            return Request([*parts.values()], query, proto.parse_json_fields(fields), {})
 
         return serving.Incoming(
-            partial(access.caller_by, self._node, access.bearer(headers), self._peer),
+            partial(access.authenticate, self._node, access.bearer(headers), self._peer),
             read,
             headers,
             endpoint.path.format(**parts),
@@ -169,8 +175,8 @@ class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
     def __init__(self, node: Served) -> None:
         self._node = node
 
-    async def Check(self, asked: Any, context: Any) -> Any:  # noqa: N802 - the protocol's name
-        if asked.service not in ("", proto.SERVICE):
+    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802 - the protocol's name
+        if request.service not in ("", proto.SERVICE):
             await context.abort(grpc.StatusCode.NOT_FOUND, f"the service is {proto.SERVICE}")
         try:
             is_ready = not (await self._node.status()).waiting
@@ -178,9 +184,9 @@ class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
             is_ready = False
         return health_pb2.HealthCheckResponse(status="SERVING" if is_ready else "NOT_SERVING")
 
-    async def Watch(self, asked: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+    async def Watch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         last = None
         while True:
-            if (now := await self.Check(asked, context)) != last:
-                yield (last := now)
+            if (current := await self.Check(request, context)) != last:
+                yield (last := current)
             await asyncio.sleep(1)

@@ -37,7 +37,7 @@ class Guard:
 
     def __init__(self, app: ASGIApp, bound_to: str | None = "127.0.0.1") -> None:
         self._app = app
-        self._is_open = bound_to is None
+        self._any_host = bound_to is None
         self._bound_to = bound_to = (bound_to or "").lower()
         # A node bound to all interfaces does not know its own addresses. DNS rebinding needs a host name, so any
         # IP address in the Host header is safe.
@@ -50,16 +50,16 @@ class Guard:
             await self._app(scope, receive, send)
             return
         headers = Headers(scope=scope)
-        refused = self._refused_host(headers) or self._refused_body(scope["method"], headers)
-        if refused is None:
+        rejection = self._check_host(headers) or self._check_body(scope["method"], headers)
+        if rejection is None:
             await self._app(scope, receive, send)
         else:
-            await refusal(*refused)(scope, receive, send)
+            await refusal(*rejection)(scope, receive, send)
 
-    def _refused_host(self, headers: Headers) -> tuple[int, str, str] | None:
+    def _check_host(self, headers: Headers) -> tuple[int, str, str] | None:
         host = host_of(headers.get("host", ""))
         has_token = headers.get("authorization", "").lower().startswith("bearer ")
-        if self._is_open or has_token or is_loopback(host) or host.lower() == self._bound_to:
+        if self._any_host or has_token or is_loopback(host) or host.lower() == self._bound_to:
             return None
         if self._any_address and ip_of(host) is not None:
             return None
@@ -70,7 +70,7 @@ class Guard:
             f"{self._bound_to}",
         )
 
-    def _refused_body(self, method: str, headers: Headers) -> tuple[int, str, str] | None:
+    def _check_body(self, method: str, headers: Headers) -> tuple[int, str, str] | None:
         if method not in ("POST", "PUT", "PATCH"):
             return None  # Other methods have no body, and a web page cannot send a cross-origin DELETE.
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()

@@ -20,7 +20,7 @@ _SCHEMAS: Final = "#/components/schemas/"
 
 def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for ``endpoints``, with the input and output schemas of each workflow."""
-    kinds = list({kind for e in endpoints for kind in (e.body, e.answer) if kind is not None})
+    kinds = list({kind for e in endpoints for kind in (e.body, e.response) if kind is not None})
     kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
     by_kind = dict(zip(kinds, schemas, strict=True))
@@ -34,7 +34,7 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
             general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
             variants = []
             for case, fields in cases:
-                name = _unused(f"{case}.{general['title']}", taken)
+                name = _unique_name(f"{case}.{general['title']}", taken)
                 # Flattened, because code generators drop an operation that has `allOf` inside `anyOf`.
                 properties = general["properties"] | fields
                 components[name] = {**general, "title": name, "properties": properties}
@@ -61,7 +61,7 @@ def _identifier(name: str) -> str:
     return re.sub(r"[^a-z0-9]", "", name.lower())
 
 
-def _unused(wanted: str, taken: set[str]) -> str:
+def _unique_name(wanted: str, taken: set[str]) -> str:
     """Return a valid, unique schema name based on ``wanted``, and add it to ``taken``."""
     name = base = re.sub(r"[^\w.-]", "_", wanted, flags=re.ASCII)
     number = 1
@@ -71,28 +71,28 @@ def _unused(wanted: str, taken: set[str]) -> str:
     return name
 
 
-def _named(workflow: Schemas) -> dict[str, Any]:
+def _name_schema(workflow: Schemas) -> dict[str, Any]:
     return {"name": {"type": "string", "const": workflow.name}}
 
 
 def _cases(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
     """Map each body type to its variants: (name, field schemas) for each workflow, signal or update."""
-    starts = [(w.name, _named(w) | {"input": w.input}) for w in workflows]
+    starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
     results = [
-        (w.name, _named(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
+        (w.name, _name_schema(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
         for w in workflows
     ]
     return {
         "StartRequest": starts,
         "PutScheduleRequest": starts,
         "RunView": results,
-        "SignalRequest": _mail((w.name, w.signals) for w in workflows),
-        "UpdateRequest": _mail((w.name, w.updates) for w in workflows),
+        "SignalRequest": _message_cases((w.name, w.signals) for w in workflows),
+        "UpdateRequest": _message_cases((w.name, w.updates) for w in workflows),
     }
 
 
-def _mail(
+def _message_cases(
     boxes: Iterable[tuple[str, dict[str, dict[str, Any]]]],
 ) -> list[tuple[str, dict[str, Any]]]:
     return [
@@ -109,7 +109,7 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
         "security": [{"token": endpoint.scopes.split()}] if endpoint.scopes else [],
         "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
         "responses": {
-            "200": _answer(endpoint, schemas[endpoint.answer]),
+            "200": _response(endpoint, schemas[endpoint.response]),
             "default": _content("What went wrong.", schemas[responses.ErrorResponse]),
         },
     }
@@ -123,10 +123,10 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
     return operation
 
 
-def _answer(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
-    if endpoint.answer is bytes:
+def _response(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
+    if endpoint.response is bytes:
         return _content("The file.", {}, "application/octet-stream")
-    if endpoint.answer is str:
+    if endpoint.response is str:
         return _content("The text.", schema, "text/plain")
     if not endpoint.stream:
         return _content("The answer.", schema)

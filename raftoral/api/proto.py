@@ -43,33 +43,33 @@ def path_fields(endpoint: Endpoint) -> dict[str, str]:
     return {name: noun if name == "id" else name for name in re.findall(r"{(\w+)}", endpoint.path)}
 
 
-def _described() -> FileDescriptorProto:
+def _build_file() -> FileDescriptorProto:
     file = FileDescriptorProto(name="raftoral.proto", package=PACKAGE, syntax="proto3")
     kinds = {
         kind
         for each in METHODS.values()
-        for kind in (each.body, each.answer)
+        for kind in (each.body, each.response)
         if kind and kind is not bytes
     }
     schemas = json_schema([*kinds])[1] | {"Chunk": {"properties": {"data": {"type": "bytes"}}}}
     service = file.service.add(name="Raftoral")
     for name, each in METHODS.items():
-        given = {field: {"type": "string"} for field in path_fields(each).values()}
-        given |= {
+        fields = {field: {"type": "string"} for field in path_fields(each).values()}
+        fields |= {
             field: {"type": "integer" if kind is int else "string"} for field, kind in each.query
         }
-        given |= schemas[each.body.__name__]["properties"] if each.body else {}
-        answer = "Chunk" if each.answer is bytes else each.answer.__name__
+        fields |= schemas[each.body.__name__]["properties"] if each.body else {}
+        response = "Chunk" if each.response is bytes else each.response.__name__
         service.method.add(
             name=name,
-            input_type=_message(file, f"{name}Request", given, schemas),
-            output_type=_message(file, answer, schemas[answer]["properties"], schemas),
-            server_streaming=each.stream or each.answer is bytes,
+            input_type=_add_message(file, f"{name}Request", fields, schemas),
+            output_type=_add_message(file, response, schemas[response]["properties"], schemas),
+            server_streaming=each.stream or each.response is bytes,
         )
     return file
 
 
-def _message(
+def _add_message(
     file: FileDescriptorProto, name: str, properties: dict[str, Any], schemas: dict[str, Any]
 ) -> str:
     """Add a message type unless it exists, and return its full name."""
@@ -83,7 +83,7 @@ def _message(
             if inner := item.get("$ref", "").rpartition("/")[2]:
                 field.type, field.type_name = (
                     Field.TYPE_MESSAGE,
-                    _message(file, inner, schemas[inner]["properties"], schemas),
+                    _add_message(file, inner, schemas[inner]["properties"], schemas),
                 )
             elif item.get("type") in _SCALARS:
                 field.type = _SCALARS[item["type"]]
@@ -96,7 +96,7 @@ def _message(
     return f".{PACKAGE}.{name}"
 
 
-FILE: Final = _described()
+FILE: Final = _build_file()
 POOL: Final = descriptor_pool.DescriptorPool()
 """A private pool, because the default pool may hold the application's own generated code for this service."""
 POOL.Add(FILE)
@@ -104,13 +104,13 @@ POOL.Add(FILE)
 
 def classes_of(method: str) -> tuple[Any, Any]:
     """Return the request and response classes of a method."""
-    found = POOL.FindServiceByName(SERVICE).methods_by_name[method]
-    return message_factory.GetMessageClass(found.input_type), message_factory.GetMessageClass(
-        found.output_type
+    descriptor = POOL.FindServiceByName(SERVICE).methods_by_name[method]
+    return message_factory.GetMessageClass(descriptor.input_type), message_factory.GetMessageClass(
+        descriptor.output_type
     )
 
 
-def given_in(request: Any) -> dict[str, Any]:
+def set_fields(request: Any) -> dict[str, Any]:
     """Return the fields that are set in a request. JSON is left unparsed until the caller is authorized."""
     return {
         field.name: [*value] if field.is_repeated else value
@@ -118,19 +118,19 @@ def given_in(request: Any) -> dict[str, Any]:
     }
 
 
-def parsed(given: dict[str, Any]) -> dict[str, Any]:
-    """Parse the JSON fields in a result of `given_in`. Raises `InvalidInput` for invalid JSON."""
+def parse_json_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Parse the JSON fields in a result of `set_fields`. Raises `InvalidInput` for invalid JSON."""
     return {
         name.removesuffix(JSON): from_json(value) if name.endswith(JSON) else value
-        for name, value in given.items()
+        for name, value in fields.items()
     }
 
 
-def fields_of(answer: Any, descriptor: Any) -> dict[str, Any]:
+def fields_of(response: Any, descriptor: Any) -> dict[str, Any]:
     """Convert a view to the keyword arguments of its protobuf message."""
-    found: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}
     for field in descriptor.fields:
-        value = getattr(answer, field.name.removesuffix(JSON))
+        value = getattr(response, field.name.removesuffix(JSON))
         if value is None:
             continue
         if field.name.endswith(JSON):
@@ -141,5 +141,5 @@ def fields_of(answer: Any, descriptor: Any) -> dict[str, Any]:
                 if field.is_repeated
                 else fields_of(value, inner)
             )
-        found[field.name] = value
-    return found
+        arguments[field.name] = value
+    return arguments

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, cast
 import uvicorn
 
 from raftoral.api.app import application
-from raftoral.api.connections import Door, Handshake, Https, Protocol
+from raftoral.api.connections import ConnectionLimiter, Handshake, Https, Protocol
 from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
 from raftoral.transport import unix
@@ -50,7 +50,7 @@ def listener_at(address: str, *, insecure: bool = False) -> socket.socket:
     return listener(*split_address(address), insecure=insecure)
 
 
-def _forget(url: str) -> None:
+def _remove_socket_file(url: str) -> None:
     """Remove the socket file if ``url`` is a Unix socket."""
     if url.startswith(UNIX):
         Path(url.removeprefix(UNIX)).unlink(missing_ok=True)
@@ -125,12 +125,12 @@ async def serve(
     sock = sock or listener(host, port, insecure=insecure)
     app = application(node, host, trust=trust, origins=origins)
     close_in_forks(sock.fileno())
-    door = Door(connections_max(), trusts_user=trust == "user")
+    limiter = ConnectionLimiter(connections_max(), trusts_user=trust == "user")
     config = uvicorn.Config(
         app,
         http=cast(
             "type[asyncio.Protocol]",
-            partial(Handshake, https, door) if https else partial(Protocol, door),
+            partial(Handshake, https, limiter) if https else partial(Protocol, limiter),
         ),
         ws="none",
         proxy_headers=False,  # Audit the real source address, not a claimed one.
@@ -146,14 +146,16 @@ async def serve(
     task = asyncio.create_task(server.serve([sock]), name="raftoral-http")
     url = url_of(sock).replace("http://", "https://" if https else "http://")
     try:
-        await server.started_or_failed(task)
+        await server.wait_until_started(task)
         sock.listen(WAITING_MAX)  # asyncio has reduced the backlog to its accept batch size.
         yield url
     finally:
-        _forget(url)  # Do this first: once we stop listening, another process may reuse the path.
+        _remove_socket_file(
+            url
+        )  # Do this first: once we stop listening, another process may reuse the path.
         app.state.stopping.set()
-        server.end()
-        for handshake in door.handshakes:
+        server.request_stop()
+        for handshake in limiter.handshakes:
             handshake.cancel()
         await task
 
@@ -162,7 +164,7 @@ _is_ours: ContextVar[bool] = ContextVar("_is_ours", default=False)
 """Whether the current task belongs to a server started by this module."""
 
 
-def _concerns_users(record: logging.LogRecord) -> bool:
+def _is_relevant(record: logging.LogRecord) -> bool:
     """Log filter: keep a uvicorn record only if it is from the application's own server or has a traceback.
 
     Our server's "Shutting down" would suggest that the application is shutting down.
@@ -170,7 +172,7 @@ def _concerns_users(record: logging.LogRecord) -> bool:
     return not _is_ours.get() or record.exc_info is not None
 
 
-logging.getLogger("uvicorn.error").addFilter(_concerns_users)
+logging.getLogger("uvicorn.error").addFilter(_is_relevant)
 
 
 class _Server(uvicorn.Server):
@@ -178,8 +180,8 @@ class _Server(uvicorn.Server):
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
-        self._up = asyncio.Event()
-        self._over = asyncio.Event()
+        self._started = asyncio.Event()
+        self._stopping = asyncio.Event()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -191,22 +193,22 @@ class _Server(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
-        self._up.set()
+        self._started.set()
 
     async def main_loop(self) -> None:
         """Update the Date header once a second. uvicorn's own loop wakes ten times as often."""
         while not await self.on_tick(0):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1):
-                    await self._over.wait()
+                    await self._stopping.wait()
 
-    def end(self) -> None:
+    def request_stop(self) -> None:
         """Make the server stop accepting connections and shut down."""
         self.should_exit = True
-        self._over.set()
+        self._stopping.set()
 
-    async def started_or_failed(self, task: asyncio.Task[None]) -> None:
-        up = asyncio.create_task(self._up.wait())
+    async def wait_until_started(self, task: asyncio.Task[None]) -> None:
+        up = asyncio.create_task(self._started.wait())
         await asyncio.wait({up, task}, return_when=asyncio.FIRST_COMPLETED)
         up.cancel()
         if task.done():

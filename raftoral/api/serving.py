@@ -50,11 +50,11 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         if spec.method in ("POST", "PUT"):
             # Authenticate again: an attacker could hold a request open and send the body after the token is revoked.
             await request.caller()
-        op = _admitted(kind.from_request(fields), caller, request.wait_s)
+        op = _authorize_fields(kind.from_request(fields), caller, request.wait_s)
         trace = {"traceparent", "tracestate"}.intersection(request.headers)
         incoming.set({name: request.headers[name] for name in sorted(trace)})
         if isinstance(op, Stream):
-            stream, outcome = await _opened(node, op, request), "ok"
+            stream, outcome = await _open_stream(node, op, request), "ok"
             return stream
         op = cast("Operation[Any]", op)
         intercept = not (request.is_worker and INTERCEPTED in request.headers)
@@ -62,23 +62,23 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         outcome, subject = "ok", op.subject(response)
         if getattr(op, "timeout", 0) or getattr(op, "result_ms", 0):
             await request.caller()  # The token may have been revoked during the wait.
-        return response if spec.response is str else caller.sees(response)
+        return response if spec.response is str else caller.redacted(response)
     except RaftoralError as error:
         outcome = "ok" if outcome == "ok" else error.code
-        raise caller.hears(error) from None
+        raise caller.redacted_error(error) from None
     finally:
         if spec.method != "GET":
             what = f"{spec.method} {request.path}{subject and f' ({subject})'}"
-            access.note(caller, what, request.source, outcome)
+            access.write_audit_record(caller, what, request.source, outcome)
 
 
-def _admitted(op: Call, caller: access.Caller, wait_s: float) -> Call:
+def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
     """Check the scopes that specific arguments require, and override the fields that the server controls."""
     changes: dict[str, Any] = {}
     for field in op.spec.fields:
         value = getattr(op, field.name)
         if field.kind is arguments.FILTER:
-            caller.may_filter(value)
+            caller.check_filter(value)
         elif field.kind is arguments.ATTRIBUTES and value:
             caller.require("values")
         elif field.kind is arguments.ACTOR:
@@ -93,7 +93,7 @@ def _admitted(op: Call, caller: access.Caller, wait_s: float) -> Call:
     return op.replace(**changes)
 
 
-async def _opened(node: Served, op: Stream[Any], request: Incoming) -> AsyncIterator[Any]:
+async def _open_stream(node: Served, op: Stream[Any], request: Incoming) -> AsyncIterator[Any]:
     if last_id := request.headers.get("last-event-id"):
         op = op.resumed(last_id)
     items = node._stream(op)  # noqa: SLF001
@@ -114,21 +114,21 @@ async def _messages(
     op: Stream[Any], items: AsyncIterator[Any], request: Incoming
 ) -> AsyncIterator[Message]:
     """Yield the events of a stream, redacted for the caller, for as long as the token is valid."""
-    coming = asyncio.ensure_future(anext(items, None))
+    next_item = asyncio.ensure_future(anext(items, None))
     try:
         while True:
-            await asyncio.wait({coming}, timeout=RECHECK_SECONDS)
+            await asyncio.wait({next_item}, timeout=RECHECK_SECONDS)
             caller = await request.caller()
-            if not coming.done():
+            if not next_item.done():
                 continue
             try:
-                item = coming.result()
+                item = next_item.result()
             except RaftoralError as error:
-                raise caller.hears(error) from None
+                raise caller.redacted_error(error) from None
             if item is None:
                 return
             for body, id in op.events_of(item):
-                yield Message(op.event, caller.sees(body), id)
-            coming = asyncio.ensure_future(anext(items, None))
+                yield Message(op.event, caller.redacted(body), id)
+            next_item = asyncio.ensure_future(anext(items, None))
     finally:
-        coming.cancel()
+        next_item.cancel()

@@ -1,6 +1,6 @@
 """Stream responses as server-sent events.
 
-Each named event carries JSON. ``end`` marks a complete stream, and ``error`` carries a code and a message. A
+Each named event carries JSON. ``deadline`` marks a complete stream, and ``error`` carries a code and a message. A
 stream that ends without either was interrupted. Periodic comments keep the connection alive.
 
 Source: the HTML standard, section "Server-sent events".
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-ALIVE_SECONDS: Final = 15.0
+KEEP_ALIVE_SECONDS: Final = 15.0
 """The interval between keep-alive comments on an idle stream."""
 
-SOON_SECONDS: Final = 1.0
+FIRST_EVENT_SECONDS: Final = 1.0
 """How long to wait for the first event before sending the response headers."""
 
 WAIT_SECONDS_MAX: Final = 60.0
@@ -56,9 +56,9 @@ class Message(NamedTuple):
 
     def encode(self, pack: Pack | None = None) -> bytes:
         """Encode the event. The body is JSON, or the base64 of ``pack(body)`` if ``pack`` is given."""
-        mark = f"id: {self.id}\n" if self.id else ""
+        id_line = f"id: {self.id}\n" if self.id else ""
         return b"%sevent: %s\ndata: %s\n\n" % (
-            mark.encode(),
+            id_line.encode(),
             self.name.encode(),
             to_json(self.body) if pack is None else b64encode(pack(self.body)),
         )
@@ -80,7 +80,7 @@ def stopping(request: Request) -> asyncio.Event:
 
 async def streamed(
     messages: AsyncIterator[Message],
-    doing: str,
+    operation: str,
     stopping: asyncio.Event,
     seconds: float | None,
     *,
@@ -88,60 +88,60 @@ async def streamed(
 ) -> StreamingResponse:
     """Return a streaming response that sends ``messages``.
 
-    An error before the first message and within `SOON_SECONDS` is raised, so that it becomes an HTTP status.
+    An error before the first message and within `FIRST_EVENT_SECONDS` is raised, so that it becomes an HTTP status.
     Later errors are sent as events. The stream ends after ``seconds``, even if more messages could follow. When
     ``stopping`` is set, it ends with an error, and the client can resume it on another node.
     """
     first = asyncio.ensure_future(anext(messages, None))
-    await asyncio.wait({first}, timeout=SOON_SECONDS)
+    await asyncio.wait({first}, timeout=FIRST_EVENT_SECONDS)
     if first.done():
         first.result()
-    body = _body(messages, first, doing, stopping, seconds, pack)
+    body = _body(messages, first, operation, stopping, seconds, pack)
     return StreamingResponse(body, 200, _HEADERS, "text/event-stream")
 
 
 async def _body(
     messages: AsyncIterator[Message],
-    coming: asyncio.Future[Message | None],
-    doing: str,
+    next_message: asyncio.Future[Message | None],
+    operation: str,
     stopping: asyncio.Event,
     seconds: float | None,
     pack: Pack | None,
 ) -> AsyncIterator[bytes]:
     loop = asyncio.get_running_loop()
-    end = math.inf if seconds is None else loop.time() + seconds
+    deadline = math.inf if seconds is None else loop.time() + seconds
     stop = asyncio.ensure_future(stopping.wait())
     try:
         while True:
-            while not coming.done():
-                silence = min(ALIVE_SECONDS, end - loop.time())
-                if silence <= 0:
+            while not next_message.done():
+                timeout = min(KEEP_ALIVE_SECONDS, deadline - loop.time())
+                if timeout <= 0:
                     yield _END
                     return
-                either: set[asyncio.Future[Any]] = {coming, stop}
-                await asyncio.wait(either, timeout=silence, return_when=asyncio.FIRST_COMPLETED)
+                awaited: set[asyncio.Future[Any]] = {next_message, stop}
+                await asyncio.wait(awaited, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 if stop.done():
-                    yield _STOPS
+                    yield _INTERRUPTED
                     return
-                if not coming.done() and loop.time() < end:
+                if not next_message.done() and loop.time() < deadline:
                     yield b": waiting\n\n"
-            message = coming.result()
+            message = next_message.result()
             if message is None:
                 yield _END
                 return
             yield message.encode(pack)
-            coming = asyncio.ensure_future(anext(messages, None))
+            next_message = asyncio.ensure_future(anext(messages, None))
     except Exception as error:
-        yield Message("error", problem_of(error, doing)).encode(pack)
+        yield Message("error", problem_of(error, operation)).encode(pack)
     finally:
         stop.cancel()
-        coming.cancel()
+        next_message.cancel()
         with suppress(Exception, asyncio.CancelledError):
-            await coming
+            await next_message
 
 
 _END: Final = Message("end", {}).encode()
-_STOPS: Final = Message(
+_INTERRUPTED: Final = Message(
     "error",
     {
         "code": NodeStopped.code,

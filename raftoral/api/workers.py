@@ -44,14 +44,14 @@ T = TypeVar("T")
 
 log = logging.getLogger("raftoral.workers")
 
-SAY_AFTER_S: Final = 2.0
+LOG_AFTER_S: Final = 2.0
 """How long a start may be blocked before the process logs the reason."""
 LOOK_EVERY_S: Final = 0.25
 """How often a process checks whether the node's process is ready or has exited."""
-SENT_MAX: Final = 32
+IN_FLIGHT_MAX: Final = 32
 """The maximum number of requests per lane that a worker has in flight. Each uses a connection."""
-ANSWER_S: Final = 10.0
-PATIENCE_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
+RETRY_TIMEOUT_S: Final = 10.0
 """How long a call is retried while no process is the node, or the new node has not reached its peers yet."""
 SERVER_WAIT_S: Final = 1.0
 """How long a client waits for a socket to appear: long enough for one process to take over from another."""
@@ -65,11 +65,11 @@ class LocalServer:
         self._node = served
         self._path = path
         self._sock = unix.listener(path)
-        self._over = asyncio.Event()
+        self._closing = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
-        asyncio.get_running_loop().add_reader(self._sock, self._begin)
+        asyncio.get_running_loop().add_reader(self._sock, self._on_first_connection)
 
-    def _begin(self) -> None:
+    def _on_first_connection(self) -> None:
         asyncio.get_running_loop().remove_reader(self._sock)
         self._serving = asyncio.create_task(self._serve(), name="raftoral-workers")
 
@@ -77,11 +77,11 @@ class LocalServer:
         # Import in a thread, because it takes a tenth of a second.
         server = await asyncio.to_thread(importlib.import_module, "raftoral.api.server")
         async with server.serve(self._node, sock=self._sock):
-            await self._over.wait()
+            await self._closing.wait()
 
     async def close(self) -> None:
         """Stop serving and remove the socket."""
-        self._over.set()
+        self._closing.set()
         if self._serving is None:
             asyncio.get_running_loop().remove_reader(self._sock)
             self._path.unlink(missing_ok=True)
@@ -101,12 +101,12 @@ class Holder:
         from raftoral.client.wire import address_of
 
         self.url = f"{UNIX}{path}"
-        at = [address_of(self.url)]
-        self._http = Connection(at, AiohttpWire(), ANSWER_S, patience=0.0)
+        addresses = [address_of(self.url)]
+        self._http = Connection(addresses, AiohttpWire(), RESPONSE_TIMEOUT_S, patience=0.0)
         self._remote = HttpTransport(
             self._http, {INTERCEPTED: "1"} if registry.interceptors else {}
         )
-        self._lanes = lanes(SENT_MAX)
+        self._lanes = lanes(IN_FLIGHT_MAX)
         self._registry = registry
         self._equivalent: WeakKeyDictionary[Workflow[Any, Any], str] = WeakKeyDictionary()
         """The deployed hash of each local workflow that is known to be equivalent to the deployed code."""
@@ -125,7 +125,7 @@ class Holder:
             return False
         self.node, self.waiting = view.node, view.waiting
         if not view.waiting:
-            self._http.patience = PATIENCE_S
+            self._http.patience = RETRY_TIMEOUT_S
         return not view.waiting
 
     async def call(self, op: Operation[T]) -> T:
@@ -144,33 +144,33 @@ class Holder:
 
     async def _send(self, op: Operation[T]) -> T:
         """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
-        if not isinstance(op, runs.Start) or (own := op.code or self._own(op)) is None:
+        if not isinstance(op, runs.Start) or (local := op.code or self._local_workflow(op)) is None:
             return await self._remote.call(op)
-        meaning = self._equivalent.get(own) or python_definition(own).meaning_hash
+        meaning = self._equivalent.get(local) or python_definition(local).meaning_hash
         try:
-            sent = op.replace(code_hash=f"{own.version}:{meaning}")
+            sent = op.replace(code_hash=f"{local.version}:{meaning}")
             return cast("T", await self._remote.call(sent))
         except DefinitionRefused:
             # Equivalent code can have different hashes. And for a start by name, another node may have the code.
-            why = await self.conflict(own)
-            if why and (op.code or len(await self.call(cluster.Nodes())) == 1):
-                raise DefinitionRefused(why) from None
+            reason = await self.conflict(local)
+            if reason and (op.code or len(await self.call(cluster.Nodes())) == 1):
+                raise DefinitionRefused(reason) from None
         return cast("T", await self._remote.call(op))
 
-    def _own(self, op: runs.Start) -> Workflow[Any, Any] | None:
+    def _local_workflow(self, op: runs.Start) -> Workflow[Any, Any] | None:
         """Return the local workflow that a start by name refers to, or None."""
-        own = self._registry.workflows
-        newest = max((version for name, version in own if name == op.workflow), default=0)
-        return own.get((op.workflow, op.version or newest))
+        local = self._registry.workflows
+        newest = max((version for name, version in local if name == op.workflow), default=0)
+        return local.get((op.workflow, op.version or newest))
 
     async def conflict(self, workflow: Workflow[Any, Any]) -> str:
         """Describe how a local workflow differs from its deployed version. Return "" if they are equivalent."""
-        known = await self.call(definitions.Definition(workflow.name, workflow.version))
+        stored = await self.call(definitions.Definition(workflow.name, workflow.version))
         deployed = await self.call(definitions.Definitions())
         newest = max(each.version for each in deployed if each.name == workflow.name)
-        if not (why := catalog.difference(known, python_definition(workflow), newest)):
-            self._equivalent[workflow] = known.meaning_hash
-        return why
+        if not (reason := catalog.difference(stored, python_definition(workflow), newest)):
+            self._equivalent[workflow] = stored.meaning_hash
+        return reason
 
     async def close(self) -> None:
         """Close the connections."""
@@ -192,7 +192,7 @@ class SharedNode(node.Node):
     _local: LocalServer | None = None
     _holder: Holder | None = None
     """The transport to the process that was the node when this process started, and to its successors."""
-    _asks = False
+    _forwards = False
     """Whether this process forwards its calls to the holder instead of being the node."""
     _successor: asyncio.Task[None] | None = None
 
@@ -201,8 +201,8 @@ class SharedNode(node.Node):
         if self.role == "client":
             await self._connect()
             return
-        begun, say_after_s, seen = time.monotonic(), SAY_AFTER_S, ""
-        while (other := await self._try_to_enter()) is not None:
+        started, log_after_s, seen = time.monotonic(), LOG_AFTER_S, ""
+        while (other := await self._try_to_become_node()) is not None:
             self._holder = holder = self._holder or Holder(
                 unix.socket_of(str(self.config.data)), self.registry
             )
@@ -216,16 +216,16 @@ class SharedNode(node.Node):
                     )
                 seen = other.note
             elif await holder.is_ready():
-                self.url, self._asks = holder.url, True
-                self._successor = asyncio.create_task(self._succeed(), name="raftoral-successor")
+                self.url, self._forwards = holder.url, True
+                self._successor = asyncio.create_task(self._take_over(), name="raftoral-successor")
                 return
-            why = f"process {other.process} has its data folder, and {holder.waiting}"
-            waited = time.monotonic() - begun
-            if not can_open() and waited > PATIENCE_S:
-                raise Unavailable(f"this process has no node: {why}")
-            if waited > say_after_s:
-                say_after_s *= 10
-                log.warning("this process waits: %s", why)
+            reason = f"process {other.process} has its data folder, and {holder.waiting}"
+            waited = time.monotonic() - started
+            if not can_open() and waited > RETRY_TIMEOUT_S:
+                raise Unavailable(f"this process has no node: {reason}")
+            if waited > log_after_s:
+                log_after_s *= 10
+                log.warning("this process waits: %s", reason)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _connect(self) -> None:
@@ -245,14 +245,14 @@ class SharedNode(node.Node):
                     f"no server is running on the data folder {data}, and this process is only a client; "
                     "start the server first"
                 )
-            if waited > PATIENCE_S:
+            if waited > RETRY_TIMEOUT_S:
                 raise Unavailable(
                     f"the server on the data folder {data} is not ready: {holder.waiting}"
                 )
             await asyncio.sleep(LOOK_EVERY_S)
-        self.url, self._asks = holder.url, True
+        self.url, self._forwards = holder.url, True
 
-    async def _try_to_enter(self) -> FolderInUse | None:
+    async def _try_to_become_node(self) -> FolderInUse | None:
         """Try to become the node. Return None on success, or the error that names the current holder.
 
         A process that was forked from the node never takes over, because it cannot open the database.
@@ -280,25 +280,25 @@ class SharedNode(node.Node):
         """The settings that all processes on one folder must share, since any of them may become the node."""
         return f"listen={self.config.listen} http={self.config.http or None}"
 
-    async def _succeed(self) -> None:
+    async def _take_over(self) -> None:
         """Wait for the holder to exit, then become the node."""
-        said = ""
+        logged = ""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             if self.command and last_command(str(self.config.data)) != self.command:
                 continue
             try:
-                if await self._try_to_enter() is None:
+                if await self._try_to_become_node() is None:
                     break
             except Exception as error:
                 # Release the folder and retry. Another process may succeed, or a busy port may become free.
                 await self._close()
-                if str(error) != said:
-                    said = str(error)
+                if str(error) != logged:
+                    logged = str(error)
                     trace = None if isinstance(error, RaftoralError) else error
-                    log.error("this process cannot take over the node: %s", said, exc_info=trace)  # noqa: TRY400
+                    log.error("this process cannot take over the node: %s", logged, exc_info=trace)  # noqa: TRY400
         # Calls in flight continue through the socket, which this process now serves.
-        self._asks = False
+        self._forwards = False
         log.info("this process has taken over node %d", self.id)
 
     async def _serve(self) -> str:
@@ -320,13 +320,13 @@ class SharedNode(node.Node):
             successor.cancel()
             await asyncio.gather(successor, return_exceptions=True)
         await super().stop()
-        holder, self._holder, self._asks, self.url = self._holder, None, False, ""
+        holder, self._holder, self._forwards, self.url = self._holder, None, False, ""
         if holder is not None:
             await holder.close()
 
     async def _unserve(self) -> None:
         local, self._local = self._local, None
-        self.url = self._holder.url if self._asks and self._holder else ""
+        self.url = self._holder.url if self._forwards and self._holder else ""
         if local is not None:
             await local.close()
         await super()._unserve()
@@ -339,8 +339,8 @@ class SharedNode(node.Node):
     @property
     def id(self) -> int:
         """This node's number in the cluster."""
-        asked = self._asked
-        return super().id if asked is None else asked.node
+        holder = self._forward_to
+        return super().id if holder is None else holder.node
 
     async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
         """Leave the cluster permanently, then stop this node; only the process that is the node can do so.
@@ -348,7 +348,7 @@ class SharedNode(node.Node):
         Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
         then continues to leave.
         """
-        if self._asked is not None:
+        if self._forward_to is not None:
             raise UsageError("another process is the node; use `raftoral nodes leave`")
         await super().leave(timeout, grace=grace)
 
@@ -364,32 +364,32 @@ class SharedNode(node.Node):
         return await super().failed()
 
     @property
-    def _asked(self) -> Holder | None:
+    def _forward_to(self) -> Holder | None:
         """The holder to forward calls to, or None if this process is the node."""
-        return self._holder if self._asks and self._process == os.getpid() else None
+        return self._holder if self._forwards and self._process == os.getpid() else None
 
     @property
     def _transport(self) -> Transport:
-        return self._asked or self._local_transport
+        return self._forward_to or self._local_transport
 
     async def schemas(self) -> list[Schemas]:
         """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them.
 
         A process that is not the node returns the schemas of its own registered workflows.
         """
-        if self._asked is None:
+        if self._forward_to is None:
             return await super().schemas()
-        own = sorted(Loader(self.registry).python_definitions(), key=lambda each: each.version)
-        newest = {each.name: each for each in own}
+        local = sorted(Loader(self.registry).python_definitions(), key=lambda each: each.version)
+        newest = {each.name: each for each in local}
         return [schemas_of(definition, self.registry) for definition in newest.values()]
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
-        if self._asked is None:
+        if self._forward_to is None:
             return await super()._deploy_python(workflow)
         for view in await self.definitions():
             if (view.name, view.version) == (workflow.name, workflow.version):
-                if why := await self._asked.conflict(workflow):
-                    raise DefinitionRefused(why)
+                if reason := await self._forward_to.conflict(workflow):
+                    raise DefinitionRefused(reason)
                 return view
         raise UsageError(
             f"{workflow.name} version {workflow.version} is not in the process that runs the workflows; register "

@@ -18,7 +18,9 @@ __all__ = ["main"]
 GRACE_S = 1.0
 """How long a stopping node's process waits for cancelled activities before it exits anyway."""
 
-CUT_OFF = "raftoral: the stop took longer than its grace; activities that still run are cut off"
+CUT_OFF_MESSAGE = (
+    "raftoral: the stop took longer than its grace; activities that still run are cut off"
+)
 
 
 def main(
@@ -52,14 +54,14 @@ def main(
     finally:
         gc.enable()  # `cli.sources` disables it
     if argv is None or ends_process:
-        _leave_threads(code)
+        _exit_if_threads_remain(code)
         # The process is about to exit. Skip the interpreter's final garbage collection, which would add a tenth
         # to the time of a short command.
         gc.freeze()
     return code
 
 
-def _leave_threads(code: int) -> None:
+def _exit_if_threads_remain(code: int) -> None:
     """Exit the process if activity threads are still running after `GRACE_S`.
 
     Their results would be discarded anyway, and Python would block the shutdown until they finish.
@@ -68,12 +70,12 @@ def _leave_threads(code: int) -> None:
     import threading
     import time
 
-    left = [each for each in threading.enumerate() if each.name.startswith("raftoral-activity")]
-    until = time.monotonic() + GRACE_S
-    for thread in left:
-        thread.join(max(0.0, until - time.monotonic()))
-    if any(thread.is_alive() for thread in left):
-        print(CUT_OFF, file=sys.stderr, flush=True)
+    threads = [each for each in threading.enumerate() if each.name.startswith("raftoral-activity")]
+    deadline = time.monotonic() + GRACE_S
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    if any(thread.is_alive() for thread in threads):
+        print(CUT_OFF_MESSAGE, file=sys.stderr, flush=True)
         os._exit(code)
 
 
@@ -96,14 +98,14 @@ def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> i
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except RaftoralError as error:
-        from raftoral.cli.options import tell
+        from raftoral.cli.options import print_error
 
-        tell(str(error))
+        print_error(str(error))
         return _exit_code(error)
     except BrokenPipeError:
         raise
     except Exception as error:
-        return _unexpected(error)
+        return _report_unexpected(error)
     return 0
 
 
@@ -138,14 +140,14 @@ def _exit_code(error: Exception) -> int:
             return 1
 
 
-def _unexpected(error: Exception) -> int:
+def _report_unexpected(error: Exception) -> int:
     """Report an unexpected exception in one line; add the traceback if RAFTORAL_LOG is debug."""
     import os
     import traceback
 
-    from raftoral.cli.options import tell
+    from raftoral.cli.options import print_error
 
-    tell(f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows where)")
+    print_error(f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows where)")
     if os.environ.get("RAFTORAL_LOG", "").lower() == "debug":
         traceback.print_exception(error)
     return 1

@@ -8,14 +8,14 @@ import typer
 
 from raftoral.cli.options import (
     DEFAULT_URL,
-    OtherUndo,
+    AllowChangedCompensations,
     Sign,
     Url,
     client,
     fail,
+    print_error,
     refuse,
     signature_of,
-    tell,
 )
 from raftoral.formats import supports
 
@@ -32,7 +32,7 @@ def amend(
         str,
         typer.Argument(metavar="FILE", help="FILE.rwf, or FILE.py:NAME of a workflow or registry."),
     ],
-    other_undo: OtherUndo = False,
+    other_undo: AllowChangedCompensations = False,
     sign: Sign = None,
     node: Url = DEFAULT_URL,
 ) -> None:
@@ -43,27 +43,31 @@ def amend(
     must replay on the new code, or nothing is changed. Restart the nodes with the new Python code, before or
     after this command.
     """
-    pairs = list(_read(file))
+    pairs = list(_read_workflows(file))
     with client(node) as http:
         deployed = {(view.name, view.version): view.meaning_hash for view in http.definitions()}
         changed = 0
-        for code, read in pairs:
-            definition = read.in_format(http.status().format) if read.reach else read
-            known = deployed.get((definition.name, definition.version))
-            if known is None:
+        for code, local in pairs:
+            definition = local.in_format(http.status().format) if local.reach else local
+            deployed_hash = deployed.get((definition.name, definition.version))
+            if deployed_hash is None:
                 refuse(f"{definition} is not deployed, so there is nothing to amend")
-            if known == definition.meaning_hash:
+            if deployed_hash == definition.meaning_hash:
                 continue
-            count = _compared(http, code, definition, other_undo=other_undo)
-            http.amend(definition, known, signature=signature_of(sign, [definition]))
+            count = _count_compatible(http, code, definition, other_undo=other_undo)
+            http.amend(definition, deployed_hash, signature=signature_of(sign, [definition]))
             changed += 1
-            once = " once their nodes are restarted with it" if definition.kind == "python" else ""
-            print(f"{definition} is amended; {count} live runs continue with the new code{once}")
+            condition = (
+                " once their nodes are restarted with it" if definition.kind == "python" else ""
+            )
+            print(
+                f"{definition} is amended; {count} live runs continue with the new code{condition}"
+            )
     if not changed:
         print("nothing to change: this code is deployed already")
 
 
-def _read(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:
+def _read_workflows(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:
     """Yield (code to replay on, definition to store) for each workflow in a file."""
     if file.endswith(".rwf"):
         from raftoral.cli.candidates import candidates_of
@@ -78,7 +82,7 @@ def _read(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definiti
         yield workflow, python_definition(workflow)
 
 
-def _compared(http: Client, code: Any, definition: Definition, *, other_undo: bool) -> int:
+def _count_compatible(http: Client, code: Any, definition: Definition, *, other_undo: bool) -> int:
     """Replay the live runs on ``code`` and return how many are compatible.
 
     Exits with 1 if a run is incompatible and cannot keep its old code.
@@ -86,18 +90,18 @@ def _compared(http: Client, code: Any, definition: Definition, *, other_undo: bo
     from raftoral.cli.compatibility import live_histories, shapes
 
     histories = live_histories(http, definition.name, definition.version)
-    found = shapes(histories, code, other_undo=other_undo)
-    live = sum(one.runs for one in found)
-    unfit = [one for one in found if one.misfit]
-    may_stay = definition.kind == "rwf" and supports(http.status().format, "revisions")
-    if may_stay and not any(one.other_undo for one in unfit):
-        for one in unfit:
-            print(f"  keep the old code: {one.line()}")
-    elif unfit:
-        tell(f"run {unfit[0].example} does not fit the new code:")
-        tell("\n".join(f"  {line}".rstrip() for line in unfit[0].misfit))
+    results = shapes(histories, code, other_undo=other_undo)
+    live = sum(shape.runs for shape in results)
+    incompatible = [shape for shape in results if shape.divergence]
+    can_keep_old_code = definition.kind == "rwf" and supports(http.status().format, "revisions")
+    if can_keep_old_code and not any(shape.changes_compensation for shape in incompatible):
+        for shape in incompatible:
+            print(f"  keep the old code: {shape.line()}")
+    elif incompatible:
+        print_error(f"run {incompatible[0].example} does not fit the new code:")
+        print_error("\n".join(f"  {line}".rstrip() for line in incompatible[0].divergence))
         fail(
-            f"{sum(one.runs for one in unfit)} of {live} live runs of {definition} do not fit the new code, "
+            f"{sum(shape.runs for shape in incompatible)} of {live} live runs of {definition} do not fit the new code, "
             "so nothing is changed; deploy it as a new version for new runs"
         )
-    return live - sum(one.runs for one in unfit)
+    return live - sum(shape.runs for shape in incompatible)

@@ -37,13 +37,13 @@ class Line:
 
     def expected(self) -> Any:
         """Return the parameter that would receive the next non-option word, or None."""
-        free = (
+        unfilled = (
             param
             for param in self.command.params
             if param.param_type_name == "argument"
             and (param.nargs < 0 or param.opts[0] not in self.given)
         )
-        return self.pending or next(free, None)
+        return self.pending or next(unfilled, None)
 
     def add(self, word: str) -> None:
         """Consume the next word. Unknown words are skipped; the real parser reports them."""
@@ -51,7 +51,7 @@ class Line:
             if word in getattr(self.command, "commands", ()) and not self.pending:
                 self.command, self.name = self.command.commands[word], f"{self.name} {word}".strip()
             elif param := self.expected():
-                self._give(param, word)
+                self._assign(param, word)
         elif word == "--":
             self.options_ended = True
         elif word in ("-h", "--help"):
@@ -60,8 +60,8 @@ class Line:
             flag, equals, value = word.partition("=")
             self._option(flag, value if equals else None)
         else:  # Short options can be combined, and the last can have its value attached: -wi{}
-            for at, letter in enumerate(word[1:], 2):
-                if self._option(f"-{letter}", word[at:] or None):
+            for end, letter in enumerate(word[1:], 2):
+                if self._option(f"-{letter}", word[end:] or None):
                     break
 
     def _option(self, flag: str, value: str | None) -> bool:
@@ -70,14 +70,14 @@ class Line:
         if param is None:
             return True
         if param.is_flag:
-            self._give(param, flag if flag in param.secondary_opts else param.opts[0])
+            self._assign(param, flag if flag in param.secondary_opts else param.opts[0])
         elif value is None:
             self.pending = param
         else:
-            self._give(param, value)
+            self._assign(param, value)
         return not param.is_flag
 
-    def _give(self, param: Any, value: str) -> None:
+    def _assign(self, param: Any, value: str) -> None:
         self.given.setdefault(param.opts[0], []).append(value)
         self.pending = None
 

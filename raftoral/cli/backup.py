@@ -28,7 +28,7 @@ Name = Annotated[
     str, typer.Option("--name", help="The new node's name; with TLS, that of its certificate.")
 ]
 
-_PARKS = (
+_PARKING_NOTICE = (
     "{} park before their next at_most_once step, which may have been done already; "
     "`raftoral attention` lists them, and `raftoral resume RUN` runs the step"
 )
@@ -45,18 +45,18 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
 
     with client(node) as http:
         try:
-            there = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
             refuse(f"{file} exists already, and a backup replaces no file; choose another name")
         except OSError as error:
             refuse(f"cannot write {file}: {error.strerror}")
         try:
-            with os.fdopen(there, "wb") as out, _progress("backing up", None) as advance:
+            with os.fdopen(descriptor, "wb") as out, _progress("backing up", None) as advance:
                 for part in http.backup():
                     advance(out.write(part))
                 out.flush()
-                sync_file(there)
-            groups, size = _check(file), file.stat().st_size
+                sync_file(descriptor)
+            groups, size = _verify(file), file.stat().st_size
         except OSError as error:
             file.unlink()
             raise StorageFailed(f"cannot write {file}: {error.strerror}") from None
@@ -74,9 +74,9 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
     print(f"{file}: {groups} groups, {size:,} bytes, checked")
 
 
-def _check(file: Path) -> int:
+def _verify(file: Path) -> int:
     """Verify a backup by reading all of it, and return the number of groups."""
-    with _reading(file, "checking") as reader:
+    with _open_backup(file, "checking") as reader:
         count = 0
         for _, chunks in reader.groups():
             count += 1
@@ -86,7 +86,7 @@ def _check(file: Path) -> int:
 
 
 @contextmanager
-def _reading(file: Path, doing: str) -> Iterator[BackupReader]:
+def _open_backup(file: Path, label: str) -> Iterator[BackupReader]:
     """Open a backup, which may be a pipe, and show the progress of reading it."""
     from raftoral.storage.backup import BackupReader
 
@@ -94,11 +94,11 @@ def _reading(file: Path, doing: str) -> Iterator[BackupReader]:
         source = file.open("rb")
     except OSError as error:
         refuse(f"cannot read {file}: {error.strerror}")
-    with source, _progress(doing, os.fstat(source.fileno()).st_size or None) as advance:
-        yield BackupReader(_Counted(source, advance), str(file))
+    with source, _progress(label, os.fstat(source.fileno()).st_size or None) as advance:
+        yield BackupReader(_CountingReader(source, advance), str(file))
 
 
-class _Counted:
+class _CountingReader:
     """A file wrapper that passes the size of each read to a callback."""
 
     def __init__(self, file: BinaryIO, advance: Callable[[int], None]) -> None:
@@ -111,7 +111,7 @@ class _Counted:
 
 
 @contextmanager
-def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
+def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """Yield a callback that advances a progress bar by a number of bytes. The bar needs a terminal on stderr."""
     if not sys.stderr.isatty():
         yield lambda _: None
@@ -121,8 +121,8 @@ def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
 
     clock = progress.TimeRemainingColumn() if total else progress.TimeElapsedColumn()
     columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), clock
-    with progress.Progress(doing, *columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(doing, total=total)
+    with progress.Progress(label, *columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task(label, total=total)
         yield lambda size: bar.advance(task, size)
 
 
@@ -135,14 +135,16 @@ def restore(file: File, data: NewData, name: Name = "") -> None:
     from raftoral.errors import CorruptionError, PeerError
     from raftoral.runtime.backup.rebootstrap import make_folder
 
-    with _reading(file, "restoring") as reader:
+    with _open_backup(file, "restoring") as reader:
         try:
             identity = make_folder(data, reader.groups(), name)
         except PeerError:  # A damaged chunk fails to decode before the final checksum is reached.
             raise CorruptionError(f"the backup {file} is damaged; use another one") from None
-    print(f"{data} has the state of cluster {reader.head.cluster} at {_time(reader.head.at)}")
-    print(_PARKS.format("Live runs"))
-    _say_next(data, identity)
+    print(
+        f"{data} has the state of cluster {reader.head.cluster} at {_format_time(reader.head.at)}"
+    )
+    print(_PARKING_NOTICE.format("Live runs"))
+    _print_next_steps(data, identity)
 
 
 def recover(
@@ -171,49 +173,51 @@ def recover(
     from raftoral.runtime.backup.rebootstrap import check_free
     from raftoral.runtime.backup.recovery import Recovery
 
-    made, old = (data.with_name(data.name + end) for end in (".recovered", ".before-recovery"))
-    for folder in (made, old):
+    recovered, old = (data.with_name(data.name + end) for end in (".recovered", ".before-recovery"))
+    for folder in (recovered, old):
         check_free(folder)
     with Recovery([data, *(also or ())]) as recovery:
         for found in recovery.found:
-            print(_left(found))
+            print(_describe_group(found))
         if not force:
             print(
                 "Nothing was changed. If a majority of the nodes still exists, start those nodes instead. "
                 "If it is lost permanently, stop all other nodes and add --force-new-cluster"
             )
             return
-        identity = recovery.make_folder(made, name)
+        identity = recovery.make_folder(recovered, name)
     try:
         data.rename(old)
-        made.rename(data)
+        recovered.rename(data)
     except OSError as error:
-        fail(f"cannot rename {data}: {error.strerror}; the new data folder is {made}")
+        fail(f"cannot rename {data}: {error.strerror}; the new data folder is {recovered}")
     if not all(each.is_complete for each in recovery.found if each.group):
-        print(_PARKS.format("Live runs of groups with losses"))
+        print(_PARKING_NOTICE.format("Live runs of groups with losses"))
     print(f"{old} is the old data folder; delete it when all is well")
-    _say_next(data, identity)
+    _print_next_steps(data, identity)
 
 
-def _left(found: Found) -> str:
+def _describe_group(found: Found) -> str:
     """Return a line that describes what survived of a group and what may be lost."""
     if found.folder is None:
         return f"group {found.group}: no folder has it, so ALL ITS RUNS ARE LOST"
-    left = f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "
-    left += f"{found.copies} of {found.voters} copies, the newest from {found.folder}"
+    summary = (
+        f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "
+    )
+    summary += f"{found.copies} of {found.voters} copies, the newest from {found.folder}"
     if found.is_complete:
-        return f"{left}; nothing is lost"
-    return f"{left}; what the lost nodes have stored since {_time(found.at)} IS LOST"
+        return f"{summary}; nothing is lost"
+    return f"{summary}; what the lost nodes have stored since {_format_time(found.at)} IS LOST"
 
 
-def _say_next(data: Path, identity: Identity) -> None:
+def _print_next_steps(data: Path, identity: Identity) -> None:
     print(
         f"It belongs to node {identity.node} ({identity.name}) of the new cluster {identity.cluster}. "
         f"Start it with `raftoral start --data {data}`; other nodes join with empty data folders"
     )
 
 
-def _time(at: int) -> str:
+def _format_time(at: int) -> str:
     from datetime import UTC, datetime
 
     return datetime.fromtimestamp(at // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

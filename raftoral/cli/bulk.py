@@ -10,16 +10,16 @@ import typer
 from raftoral.cli.compatibility import LIVE, all_runs
 from raftoral.cli.options import (
     DEFAULT_URL,
+    AllowChangedCompensations,
     AsJson,
-    OtherUndo,
     Reason,
     Url,
     Where,
     client,
+    print_error,
     read_json,
     refuse,
-    split,
-    tell,
+    split_commas,
 )
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ app = typer.Typer(
 
 Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
-AT_ONCE: Final = 8
+CONCURRENCY: Final = 8
 
 
 def count(
@@ -48,15 +48,15 @@ def count(
     """Count runs by status, workflow, version or step."""
     from raftoral.cli import render
 
-    names = split([by])
+    names = split_commas([by])
     with client(node) as http:
-        found = http.count(*names, where=where)
+        counts = http.count(*names, where=where)
     if as_json:
-        render.json(found)
+        render.json(counts)
     else:
         render.table(
             (*names, "runs"),
-            [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in found],
+            [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in counts],
         )
 
 
@@ -64,7 +64,7 @@ def count(
 def retry(where: Where, yes: Yes = False, dry_run: DryRun = False, node: Url = DEFAULT_URL) -> None:
     """Retry runs that did not complete. Repeating the command retries only runs that failed again."""
     ended = ("failed", "cancelled", "terminated")
-    _each(
+    _apply_to_matching(
         "retry",
         where,
         ended,
@@ -85,10 +85,10 @@ def cancel(
 ) -> None:
     """Cancel live runs. Safe to repeat."""
 
-    def do(http: Client, run: RunView) -> None:
+    def action(http: Client, run: RunView) -> None:
         http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}")
 
-    _each("cancel", where, LIVE, yes, dry_run, node, do)
+    _apply_to_matching("cancel", where, LIVE, yes, dry_run, node, action)
 
 
 @app.command()
@@ -106,7 +106,7 @@ def signal(
 ) -> None:
     """Send a signal to live runs."""
     value = read_json(payload, "--payload")
-    _each(
+    _apply_to_matching(
         "signal",
         where,
         LIVE,
@@ -121,13 +121,13 @@ def signal(
 def migrate(
     where: Where,
     version: Annotated[int, typer.Option("--to", min=1, metavar="VERSION")],
-    other_undo: OtherUndo = False,
+    other_undo: AllowChangedCompensations = False,
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Migrate live runs to another version, if their histories replay on it. Safe to repeat."""
-    _each(
+    _apply_to_matching(
         "migrate",
         where,
         LIVE,
@@ -138,14 +138,14 @@ def migrate(
     )
 
 
-def _each(
+def _apply_to_matching(
     verb: str,
     where: str,
     statuses: tuple[str, ...],
     yes: bool,
     dry_run: bool,
     node: str,
-    do: Callable[[Client, RunView], object],
+    action: Callable[[Client, RunView], object],
 ) -> None:
     """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
 
@@ -161,7 +161,7 @@ def _each(
 
     def attempt(run: RunView) -> str:
         try:
-            do(http, run)
+            action(http, run)
         except (Forbidden, Unauthenticated):
             raise
         except RaftoralError as error:
@@ -179,12 +179,14 @@ def _each(
         print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}")
         if dry_run or not runs or not (yes or typer.confirm("Go on?", abort=True, err=True)):
             return
-        pool = ThreadPoolExecutor(AT_ONCE)
+        pool = ThreadPoolExecutor(CONCURRENCY)
         try:
-            failures = [*filter(None, render.followed(pool.map(attempt, runs), verb, len(runs)))]
+            failures = [
+                *filter(None, render.with_progress(pool.map(attempt, runs), verb, len(runs)))
+            ]
         finally:
             pool.shutdown(cancel_futures=True)
     for each in failures:
-        tell(each)
+        print_error(each)
     print(f"{len(runs) - len(failures):,} done, {len(failures):,} not")
     raise typer.Exit(1 if failures else 0)

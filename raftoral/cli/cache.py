@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-KEPT: Final = 4
+FILES_KEPT: Final = 4
 
 
 class Folder:
@@ -30,21 +30,21 @@ class Folder:
         """Write an entry atomically."""
         try:
             self._path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            handle, made = tempfile.mkstemp(dir=self._path, prefix=".new-")
+            handle, temporary = tempfile.mkstemp(dir=self._path, prefix=".new-")
         except OSError:
             return
         try:
             with os.fdopen(handle, "wb") as file:
                 file.write(data)
-            Path(made).replace(self._path / name)
-            self._forget(name.split("-")[0])
+            Path(temporary).replace(self._path / name)
+            self._prune(name.split("-")[0])
         except OSError:
-            Path(made).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
 
-    def _forget(self, kind: str) -> None:
-        """Delete all but the `KEPT` newest files of a kind. Older files belong to earlier grammars."""
+    def _prune(self, kind: str) -> None:
+        """Delete all but the `FILES_KEPT` newest files of a kind. Older files belong to earlier grammars."""
         files = sorted(self._path.glob(f"{kind}-*"), key=lambda path: path.stat().st_mtime)
-        for path in files[:-KEPT]:
+        for path in files[:-FILES_KEPT]:
             path.unlink(missing_ok=True)
 
 

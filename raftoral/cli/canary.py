@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
 
 
-def _percentage(text: str) -> float:
-    if not (found := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,2})?) ?%?", str(text).strip())):
+def _parse_percentage(text: str) -> float:
+    if not (matched := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,2})?) ?%?", str(text).strip())):
         raise typer.BadParameter(f"write a percentage such as 5% or 0.25%, not {text!r}")
-    return float(found[1])
+    return float(matched[1])
 
 
-def _share(text: str) -> int:
-    if (number := _percentage(text)) > 100 or not number.is_integer():
+def _parse_share(text: str) -> int:
+    if (number := _parse_percentage(text)) > 100 or not number.is_integer():
         raise typer.BadParameter(f"a share is a whole percentage up to 100, not {text!r}")
     return int(number)
 
@@ -33,7 +33,7 @@ Share = Annotated[
     int,
     typer.Option(
         "--percent",
-        parser=_share,
+        parser=_parse_share,
         metavar="PERCENT",
         help="The share of the new runs; the others take the active version before it.",
     ),
@@ -42,7 +42,7 @@ MaxFailed = Annotated[
     float | None,
     typer.Option(
         "--max-failed",
-        parser=_percentage,
+        parser=_parse_percentage,
         metavar="PERCENT",
         help="The failure limit of a version with a share, such as 5%. Beyond it the cluster rolls back.",
     ),
@@ -63,7 +63,7 @@ def compare(
         float | None,
         typer.Option(
             "--max-failed",
-            parser=_percentage,
+            parser=_parse_percentage,
             metavar="PERCENT",
             help="Judge by this limit instead of the version's own.",
         ),
@@ -89,7 +89,7 @@ def compare(
     else:
         columns = "share", "started", "completed", "failed", "parked", "live", "median"
         rows = [_row(name, each) for each in (view.baseline, view.canary)]
-        render.table((f"since {render.moment(view.since)}", *columns), rows)
+        render.table((f"since {render.timestamp(view.since)}", *columns), rows)
         for line in (*_failures(view), *callers, verdict_line(view)):
             render.line(line)
     raise typer.Exit(EXIT_CODES.get(view.verdict, 0))
@@ -115,9 +115,9 @@ def _failures(view: ComparisonView) -> Iterator[str]:
     from raftoral.runtime.explanations import plural
 
     for each in view.only_in_canary[:10]:
-        what = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)
+        cause = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)
         yield (
-            f"only in {view.name}@{view.canary.version}: {what}, {plural(each.runs, 'run')}: "
+            f"only in {view.name}@{view.canary.version}: {cause}, {plural(each.runs, 'run')}: "
             f"raftoral repl {quote(each.example)}"
         )
 

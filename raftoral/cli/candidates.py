@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import typer
 
-from raftoral.cli.options import refuse, tell
+from raftoral.cli.options import print_error, refuse
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,25 +33,28 @@ def candidates_of(files: Sequence[str]) -> list[Candidate]:
     """Return the workflows of all files. Exits with 1 if a file has errors or a failing test."""
     from raftoral.registry.bundles import SUFFIX
 
-    found: list[Candidate] = []
+    candidates: list[Candidate] = []
     failed = False
     for each in files:
         if each.endswith(".py") or (":" in each and not each.endswith(".rwf")):
-            found += _registered(each)
+            candidates += _from_registry(each)
         elif each.endswith(SUFFIX):
-            bundle = _bundle(each).definitions
-            found += (Candidate(one, one if one.kind == "rwf" else None) for one in bundle)
+            bundle = _load_bundle(each).definitions
+            candidates += (
+                Candidate(definition, definition if definition.kind == "rwf" else None)
+                for definition in bundle
+            )
         else:
-            compiled = _compiled(Path(each))
+            compiled = _from_rwf(Path(each))
             failed = failed or compiled is None
-            found += compiled or ()
+            candidates += compiled or ()
     if failed:
-        tell("nothing is deployed")
+        print_error("nothing is deployed")
         raise typer.Exit(1)
-    return found
+    return candidates
 
 
-def _bundle(path: str) -> Bundle:
+def _load_bundle(path: str) -> Bundle:
     from raftoral.errors import UsageError
     from raftoral.registry.bundles import read_bundle
 
@@ -63,14 +66,16 @@ def _bundle(path: str) -> Bundle:
         refuse(f"{path}: {error}")
 
 
-def signed(files: Sequence[str]) -> bytes:
+def bundle_signature(files: Sequence[str]) -> bytes:
     """Return the signature of the bundle if ``files`` is exactly one bundle, else empty bytes."""
     from raftoral.registry.bundles import SUFFIX
 
-    return _bundle(files[0]).signature if len(files) == 1 and files[0].endswith(SUFFIX) else b""
+    return (
+        _load_bundle(files[0]).signature if len(files) == 1 and files[0].endswith(SUFFIX) else b""
+    )
 
 
-def _registered(spec: str) -> list[Candidate]:
+def _from_registry(spec: str) -> list[Candidate]:
     """Return the workflows of a Python registry."""
     from raftoral.registry.apps import load_app
     from raftoral.registry.definition import python_definition
@@ -81,9 +86,9 @@ def _registered(spec: str) -> list[Candidate]:
     return [Candidate(python_definition(each), each) for each in workflows]
 
 
-def _compiled(path: Path) -> list[Candidate] | None:
+def _from_rwf(path: Path) -> list[Candidate] | None:
     """Compile and test a `.rwf` file and return its workflows. On failure, print the errors and return None."""
-    from raftoral.cli.testing import tested
+    from raftoral.cli.testing import failure_messages
     from raftoral.lang.compile import compile_source
     from raftoral.lang.render import render_all
     from raftoral.lang.source import Source
@@ -96,9 +101,9 @@ def _compiled(path: Path) -> list[Candidate] | None:
         return None
     if not compiled.units:
         refuse(f"{path} holds no workflow, so there is nothing to deploy")
-    failures = [*tested(compiled)]
+    failures = [*failure_messages(compiled)]
     for line in failures:
-        tell(f"{path}: {line}")
+        print_error(f"{path}: {line}")
     definitions = map(rwf_definition, compiled.units)
     return None if failures else [Candidate(each, each) for each in definitions]
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, Url, client, refuse, split
+from raftoral.cli.options import DEFAULT_URL, Url, client, refuse, split_commas
 
 app = typer.Typer(no_args_is_help=True, help="Create the certificates for `raftoral start --tls`.")
 
@@ -55,10 +55,10 @@ def deployer(folder: Dir = Path("certs"), force: Force = False) -> None:
     from raftoral.security.signing import create_keys
 
     try:
-        secret, public = create_keys(folder, force=force)
+        private, public = create_keys(folder, force=force)
     except UsageError as error:
         refuse(str(error))
-    print(f"private key, for those who may deploy: {secret}")
+    print(f"private key, for those who may deploy: {private}")
     print(f"next, on each node: raftoral start --deploy-key {public}")
 
 
@@ -83,12 +83,12 @@ def issue(
     from raftoral.security.certificates import inspect, issue
 
     try:
-        own = issue(folder, name, split(host or ()), datetime.now(UTC), force=force)
-        until = inspect(own / "node.crt").until
+        node_folder = issue(folder, name, split_commas(host or ()), datetime.now(UTC), force=force)
+        until = inspect(node_folder / "node.crt").until
     except UsageError as error:
         refuse(str(error))
-    print(f"node {name}: {own}, valid until {until:%Y-%m-%d}")
-    print(f"next, on that node: raftoral start --tls {own}")
+    print(f"node {name}: {node_folder}, valid until {until:%Y-%m-%d}")
+    print(f"next, on that node: raftoral start --tls {node_folder}")
 
 
 @app.command("client")
@@ -107,10 +107,12 @@ def client_(
 
     from raftoral.security import certificates, tokens
 
-    made = certificates.issue(
+    client_folder = certificates.issue(
         folder, name, (), datetime.now(UTC), force=force, scopes=tokens.checked_scopes(scope)
     )
-    print(f"certificate of {name}: {made}; use it with RAFTORAL_CLIENT_TLS={made}")
+    print(
+        f"certificate of {name}: {client_folder}; use it with RAFTORAL_CLIENT_TLS={client_folder}"
+    )
 
 
 @app.command()
@@ -124,9 +126,9 @@ def revoke(
 
     A node that still uses the certificate loses its connections, so issue a new one first.
     """
-    from raftoral.cli.tokens import report
+    from raftoral.cli.tokens import report_revocation
     from raftoral.security.certificates import inspect
 
     serial = which if which.isalnum() and not Path(which).exists() else inspect(which).serial
     with client(node) as http:
-        report(f"certificate {serial}", http.revoke_certificate(serial))
+        report_revocation(f"certificate {serial}", http.revoke_certificate(serial))

@@ -59,20 +59,20 @@ def check(
     the signatures of its activities with the declarations in the files. Exit code 0: no errors (there may be
     warnings); 1: errors.
     """
-    registry = _registry(app)
-    found = [_checked(source, registry, fix=fix) for source in sources(paths)]
+    registry = _load_registry(app)
+    results = [_check_file(source, registry, fix=fix) for source in sources(paths)]
     match output:
         case Format.TEXT:
-            _print_text(found)
+            _print_text(results)
         case Format.JSON:
-            _print_json(found)
+            _print_json(results)
         case Format.SARIF:
-            _print_sarif(found)
-    errors = any(one.severity == "error" for checked in found for one in checked.diagnostics)
+            _print_sarif(results)
+    errors = any(one.severity == "error" for checked in results for one in checked.diagnostics)
     raise typer.Exit(1 if errors else 0)
 
 
-def _registry(app: str | None) -> Registry | None:
+def _load_registry(app: str | None) -> Registry | None:
     if app is None:
         return None
     from raftoral.errors import UsageError
@@ -84,90 +84,92 @@ def _registry(app: str | None) -> Registry | None:
         refuse(str(error))
 
 
-def _checked(source: Source, registry: Registry | None, *, fix: bool) -> Checked:
+def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Checked:
     from raftoral.lang.read import read
     from raftoral.registry.files import beside
 
     load = beside(Path(source.path))
     clean, fixed = source.clean(), 0
     if fix:
-        clean, fixed = _mended(source, load)
-    found = read(clean, load)
-    diagnostics = found.diagnostics.all()
-    if registry is not None and found.units:
+        clean, fixed = _apply_fixes(source, load)
+    analysis = read(clean, load)
+    diagnostics = analysis.diagnostics.all()
+    if registry is not None and analysis.units:
         from raftoral.registry.contracts import broken
 
-        diagnostics += broken(found, clean, registry)
-        diagnostics = tuple(sorted(diagnostics, key=lambda one: (one.span.start, one.code)))
-    return Checked(clean, diagnostics, found.units, fixed)
+        diagnostics += broken(analysis, clean, registry)
+        diagnostics = tuple(
+            sorted(diagnostics, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code))
+        )
+    return Checked(clean, diagnostics, analysis.units, fixed)
 
 
-def _mended(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:
+def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:
     """Apply the unambiguous fixes and rewrite the file. Return the new source and the number of fixes."""
     from raftoral.lang.fixing import mended
     from raftoral.lang.read import read
 
     if source.path == "<stdin>":
         refuse("--fix changes files, and standard input is none")
-    clean, done = mended(source.clean(), lambda text: read(text, load).diagnostics.all())
-    if done:
+    clean, fixes = mended(source.clean(), lambda text: read(text, load).diagnostics.all())
+    if fixes:
         rewrite(Path(source.path), clean.text)
-    return clean, len(done)
+    return clean, len(fixes)
 
 
 # ------------------------------------------------------------------ output
-def _print_text(found: Sequence[Checked]) -> None:
+def _print_text(results: Sequence[Checked]) -> None:
     from raftoral.cli import render
     from raftoral.lang.check.size import largest
     from raftoral.lang.render import render_all
 
-    for one in found:
-        render.reports(render_all(one.diagnostics, one.source))
-    for one in found:
+    for one in results:
+        render.diagnostics(render_all(one.diagnostics, one.source))
+    for one in results:
         for unit in one.units:
             print(f"{unit.name} version {unit.version}: at most {largest(unit.body)}")
-    fixed = sum(one.fixed for one in found)
+    fixed = sum(one.fixed for one in results)
     if fixed:
-        print(f"{_counted(fixed, 'mistake')} fixed", file=sys.stderr)
-    severities = [one.severity for checked in found for one in checked.diagnostics]
+        print(f"{_plural(fixed, 'mistake')} fixed", file=sys.stderr)
+    severities = [one.severity for checked in results for one in checked.diagnostics]
     errors, warnings = severities.count("error"), severities.count("warning")
-    told = f"{_counted(errors, 'error')}, {_counted(warnings, 'warning')}"
-    what = told if severities else "nothing found"
-    print(f"{_counted(len(found), 'file')} checked: {what}", file=sys.stderr)
+    counts = f"{_plural(errors, 'error')}, {_plural(warnings, 'warning')}"
+    outcome = counts if severities else "nothing found"
+    print(f"{_plural(len(results), 'file')} checked: {outcome}", file=sys.stderr)
     if severities:
         print("what a code means: raftoral explain CODE", file=sys.stderr)
 
 
-def _counted(count: int, what: str) -> str:
-    return f"{count} {what}" if count == 1 else f"{count} {what}s"
+def _plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _print_json(found: Sequence[Checked]) -> None:
+def _print_json(results: Sequence[Checked]) -> None:
     from raftoral.cli import render
     from raftoral.lang.check.size import largest
     from raftoral.lang.output import findings
 
     workflows: list[dict[str, Any]] = []
-    for one in found:
+    for one in results:
         for unit in one.units:
             size = largest(unit.body)
-            turns = [{"loop": name, "events": events} for name, events in size.turns]
+            per_iteration = [{"loop": name, "events": events} for name, events in size.turns]
             workflows.append(
                 {
                     "file": one.source.path,
                     "name": unit.name,
                     "version": unit.version,
                     "meaning_hash": unit.meaning_hash(),
-                    "largest_history": {"events": size.events, "for_each_turn": turns},
+                    "largest_history": {"events": size.events, "for_each_turn": per_iteration},
                 }
             )
-    render.json({"findings": findings(found), "workflows": workflows})
+    render.json({"findings": findings(results), "workflows": workflows})
 
 
-def _print_sarif(found: Sequence[Checked]) -> None:
+def _print_sarif(results: Sequence[Checked]) -> None:
     from raftoral import __version__
     from raftoral.cli import render
     from raftoral.lang.output import sarif
     from raftoral.lang.pages import pages
 
-    render.json(sarif(found, pages(), "raftoral check", __version__))
+    render.json(sarif(results, pages(), "raftoral check", __version__))

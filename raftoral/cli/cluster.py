@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import ClusterView, GroupView
 
 
-FEW: Final = 8
+GROUPS_LISTED_MAX: Final = 8
 """Healthy groups are listed individually up to this number, and summarized above it."""
 
 
@@ -31,7 +31,7 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if as_json:
         render.json(view)
         return
-    render.facts(
+    render.fields(
         [
             ("cluster", view.cluster),
             ("node", f"{view.node} {view.name}".strip()),
@@ -40,7 +40,7 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
             *_redundancy(view),
         ]
     )
-    _groups(view.groups)
+    _print_groups(view.groups)
     nodes.table(view.nodes)
     for each in view.warnings:
         render.line(f"{each.severity}: {each.text}", sys.stderr)
@@ -79,14 +79,14 @@ Why = Annotated[
 ]
 
 
-Every = Annotated[
+ShowAll = Annotated[
     bool,
     typer.Option("--all", help="Show every group, not only those that change or have no leader."),
 ]
 
 
 def groups(
-    node: Url = DEFAULT_URL, every: Every = False, why: Why = False, as_json: AsJson = False
+    node: Url = DEFAULT_URL, show_all: ShowAll = False, why: Why = False, as_json: AsJson = False
 ) -> None:
     """Show which nodes have which groups, and why."""
     with client(node) as http:
@@ -96,7 +96,7 @@ def groups(
     if as_json:
         render.json({"groups": view.groups, "plan": view.plan} if why else {"groups": view.groups})
         return
-    _groups(view.groups, every=every)
+    _print_groups(view.groups, show_all=show_all)
     if why:
         render.table(
             ("node", "zone", "places", "state"),
@@ -133,11 +133,11 @@ def replicas(
     with client(node) as http:
         if count is not None:
             http.set_replicas(count)
-        view, shown = http.status(), 0
-        while count is not None and not no_wait and (left := _resizing(view)):
-            if left != shown:
-                shown = left
-                print(f"groups that have yet to change: {left}", file=sys.stderr, flush=True)
+        view, reported = http.status(), 0
+        while count is not None and not no_wait and (remaining := _count_resizing(view)):
+            if remaining != reported:
+                reported = remaining
+                print(f"groups that have yet to change: {remaining}", file=sys.stderr, flush=True)
             time.sleep(0.5)
             view = http.status()
     from raftoral.cli import render
@@ -145,13 +145,13 @@ def replicas(
     if as_json:
         render.json({"replicas": view.replicas, "survives": view.survives})
         return
-    render.facts(_redundancy(view))
+    render.fields(_redundancy(view))
     for each in view.warnings:
         if each.code in ("few_replicas", "node_silent", "no_majority"):
             render.line(f"{each.severity}: {each.text}. {each.hint}", sys.stderr)
 
 
-def _resizing(view: ClusterView) -> int:
+def _count_resizing(view: ClusterView) -> int:
     """Count the groups that have too many voters, or too few although a live node could be added."""
     up = {each.id for each in view.nodes if each.alive and not each.leaving}
     voting = {*view.groups[0].meant} | {node for each in view.groups for node in each.meant}
@@ -199,13 +199,13 @@ def upgrade(finish: Finish = False, node: Url = DEFAULT_URL, as_json: AsJson = F
     print(view.upgrade or "nothing is left to do: all nodes use what their release brought")
 
 
-def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
-    """Print one row per group. If there are many healthy groups, summarize them unless ``every`` is set."""
+def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None:
+    """Print one row per group. If there are many healthy groups, summarize them unless ``show_all`` is set."""
     from raftoral.cli import render
 
-    complete = [each for each in views if each.id and _is_complete(each)]
-    if every or len(complete) <= FEW:
-        complete = []
+    healthy = [each for each in views if each.id and _is_healthy(each)]
+    if show_all or len(healthy) <= GROUPS_LISTED_MAX:
+        healthy = []
     render.table(
         (
             "group",
@@ -228,23 +228,23 @@ def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
                 _numbers(g.learners),
                 _numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
                 str(g.live_runs) if g.term else "",
-                _numbers(g.behind) if every and any(g.behind) else "",
+                _numbers(g.behind) if show_all and any(g.behind) else "",
             )
             for g in views
-            if g not in complete
+            if g not in healthy
         ],
     )
-    if complete:
-        known = [each for each in complete if each.term]
-        where = "" if len(known) == len(complete) else f" in the {len(known)} that are known"
+    if healthy:
+        known = [each for each in healthy if each.term]
+        where = "" if len(known) == len(healthy) else f" in the {len(known)} that are known"
         live = sum(each.live_runs for each in known)
         print(
-            f"{len(complete)} more groups have all their members, and {live} live runs{where}; "
+            f"{len(healthy)} more groups have all their members, and {live} live runs{where}; "
             "`raftoral groups --all` shows them"
         )
 
 
-def _is_complete(group: GroupView) -> bool:
+def _is_healthy(group: GroupView) -> bool:
     """Return whether a group has exactly its planned members and, if its state is known, a leader."""
     has_members = sorted(group.members) == group.meant and not group.learners
     return has_members and bool(group.leader or not group.term)

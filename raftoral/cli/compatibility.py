@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.cli.options import tell
+from raftoral.cli.options import print_error
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from raftoral.testing.histories import Code
 
 LIVE: Final[tuple[Status, ...]] = ("running", "paused", "parked")
-ENDED: Final = 10
-PAGE: Final = 200
-SAID_ABOVE_S: Final = 5.0
-LONGEST_S: Final = 5.0
+FINISHED_RUNS_MAX: Final = 10
+PAGE_SIZE: Final = 200
+REPORT_AFTER_S: Final = 5.0
+WATCHDOG_TIMEOUT_S: Final = 5.0
 """How long workflow code may compute between two steps before the watchdog interrupts it."""
 
 
 class Shape(NamedTuple):
     """Runs of one version whose histories have the same sequence of steps, and their replay result.
 
-    ``example`` is the id of one of the runs. ``misfit`` describes, as lines, where the code diverges from that
-    run's history; it is empty if the code is compatible. ``other_undo`` means that the history replays, but the
+    ``example`` is the id of one of the runs. ``divergence`` describes, as lines, where the code diverges from that
+    run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history replays, but the
     code would compensate a completed step differently.
     """
 
@@ -39,8 +39,8 @@ class Shape(NamedTuple):
     example: str
     runs: int
     steps: int
-    misfit: list[str]
-    other_undo: bool = False
+    divergence: list[str]
+    changes_compensation: bool = False
     encrypted: bool = False
 
     def view(self, kind: str = "live") -> CheckView:
@@ -48,7 +48,7 @@ class Shape(NamedTuple):
         from raftoral.runtime.views import CheckView
 
         head = kind, self.version, self.example, self.runs, self.steps
-        return CheckView(*head, not self.misfit, "".join(self.misfit[:1]))
+        return CheckView(*head, not self.divergence, "".join(self.divergence[:1]))
 
     def line(self) -> str:
         """Return a one-line summary of the runs, and of where the code diverges from their history."""
@@ -60,9 +60,9 @@ def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[
     for status in statuses:
         after = None
         while True:
-            page = http.list(status, limit=PAGE, after=after, **filters)
+            page = http.list(status, limit=PAGE_SIZE, after=after, **filters)
             yield from page
-            if len(page) < PAGE:
+            if len(page) < PAGE_SIZE:
                 break
             after = page.after
 
@@ -78,31 +78,36 @@ def live_histories(
     from raftoral.cli import render
     from raftoral.errors import ResultExpired, UnknownRun
 
-    def place(run: RunView) -> tuple[int, int, str]:
+    def position(run: RunView) -> tuple[int, int, str]:
         return run.version, run.events, run.waiting_for
 
-    runs = sorted(all_runs(http, LIVE, name=name, version=version), key=place)
-    alike = [[*group] for _, group in groupby(runs, place)] if sample else [[run] for run in runs]
-    began = time.monotonic()
-    for group in render.followed(alike, f"replaying the live runs of {name}", len(alike)):
+    runs = sorted(all_runs(http, LIVE, name=name, version=version), key=position)
+    batches = (
+        [[*group] for _, group in groupby(runs, position)] if sample else [[run] for run in runs]
+    )
+    started = time.monotonic()
+    for group in render.with_progress(batches, f"replaying the live runs of {name}", len(batches)):
         try:
             yield http.history(group[0].id), len(group)
         except (ResultExpired, UnknownRun):
             continue  # The run has finished and been deleted since it was listed.
-    took = time.monotonic() - began
-    if len(alike) < len(runs):
-        tell(
-            f"only one run of each shape was read: {len(alike):,} of {len(runs):,} live runs of {name}"
+    elapsed = time.monotonic() - started
+    if len(batches) < len(runs):
+        print_error(
+            f"only one run of each shape was read: {len(batches):,} of {len(runs):,} live runs of {name}"
         )
-    elif took > SAID_ABOVE_S:
-        tell(f"{len(runs):,} live runs of {name} were replayed in {took:.0f} s")
+    elif elapsed > REPORT_AFTER_S:
+        print_error(f"{len(runs):,} live runs of {name} were replayed in {elapsed:.0f} s")
 
 
 def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]]:
     """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
     from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
 
-    for run in [*http.list("completed", name, ENDED), *http.list("failed", name, ENDED)]:
+    for run in [
+        *http.list("completed", name, FINISHED_RUNS_MAX),
+        *http.list("failed", name, FINISHED_RUNS_MAX),
+    ]:
         with suppress(CodecFailed, Forbidden, ResultExpired, UnknownRun):
             yield http.history(run.id), 1
 
@@ -112,33 +117,33 @@ def shapes(
 ) -> list[Shape]:
     """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
-    Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
+    Code that would compensate a completed step differently counts as incompatible, unless ``changes_compensation`` is set.
     """
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.watchdog import Watchdog
     from raftoral.testing.histories import misfit, undo_differs
 
-    found: dict[Hashable, Shape] = {}
-    watchdog = Watchdog(LONGEST_S)
+    by_key: dict[Hashable, Shape] = {}
+    watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
         for history, runs in histories:
-            wrong = misfit(history, code, watchdog)
-            undo = "" if wrong or other_undo else undo_differs(history, code)
+            divergence = misfit(history, code, watchdog)
+            compensation_diff = "" if divergence or other_undo else undo_differs(history, code)
             events = map(decode, history.events)
-            way = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
-            key = history.version, way, not wrong, undo
+            steps = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
+            key = history.version, steps, not divergence, compensation_diff
             first = Shape(
                 history.version,
                 history.run_id,
                 0,
-                len(way),
-                [undo] if undo else wrong,
-                bool(undo),
+                len(steps),
+                [compensation_diff] if compensation_diff else divergence,
+                bool(compensation_diff),
                 bool(history.stored),
             )
-            known = found.get(key, first)
-            found[key] = known._replace(runs=known.runs + runs)
+            shape = by_key.get(key, first)
+            by_key[key] = shape._replace(runs=shape.runs + runs)
     finally:
         watchdog.stop()
-    return sorted(found.values(), key=lambda one: (not one.misfit, -one.runs, one.example))
+    return sorted(by_key.values(), key=lambda one: (not one.divergence, -one.runs, one.example))

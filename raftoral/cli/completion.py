@@ -104,7 +104,7 @@ def complete(shell: str, words: Sequence[str]) -> None:
         for word in candidates(typed):
             if current.startswith("--") and "=" in current:
                 word = f"{current.partition('=')[0]}={word}"
-            print(_escaped(word[len(current) - len(replaced) :], quote))
+            print(_escape(word[len(current) - len(replaced) :], quote))
         return
     flag = re.match(r"(--[^=]+=)?", words[-1])
     for word, text in candidates(words).items():
@@ -123,7 +123,7 @@ def _split(line: str) -> tuple[list[str], str]:
     return [""], ""
 
 
-def _escaped(word: str, quote: str) -> str:
+def _escape(word: str, quote: str) -> str:
     """Escape a word for bash, for use inside ``quote``, or unquoted if ``quote`` is empty."""
     if quote == "'":
         return word.replace("'", "'\\''")
@@ -138,16 +138,18 @@ def candidates(words: Sequence[str]) -> Candidates:
         before.append(flag)
     line = scan(typer.main.get_command(app_for(before)), before)
     if current.startswith("-") and not (line.pending or line.options_ended):
-        found = {flag: each.help or "" for flag, each in line.options().items() if not each.hidden}
-        found["--help"] = "Show the help."
+        options = {
+            flag: each.help or "" for flag, each in line.options().items() if not each.hidden
+        }
+        options["--help"] = "Show the help."
     elif param := line.expected():
-        found = _values(line, param, current)
+        options = _values(line, param, current)
     else:
         commands = getattr(line.command, "commands", {})
-        found = {name: each.help or "" for name, each in commands.items()}
+        options = {name: each.help or "" for name, each in commands.items()}
     return {
         word: " ".join(text.partition("\n")[0].split())
-        for word, text in found.items()
+        for word, text in options.items()
         if word.startswith(current) and word.isprintable()
     }
 
@@ -156,7 +158,7 @@ def _values(line: Line, param: Any, current: str) -> Candidates:
     if choices := getattr(param.type, "choices", None):
         return {str(each): "" for each in choices}
     name = param.opts[0]
-    if choices := _fixed(name):
+    if choices := _static_choices(name):
         return dict.fromkeys(choices, "")
     source = _BY_PARAMETER.get((line.name, name)) or _BY_METAVAR.get(
         (param.metavar or "").rstrip(".")
@@ -173,7 +175,7 @@ def _values(line: Line, param: Any, current: str) -> Candidates:
     return {}
 
 
-def _fixed(option: str) -> Sequence[str]:
+def _static_choices(option: str) -> Sequence[str]:
     from raftoral.cli.runs import POLICIES, STATUSES
 
     return {

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, Url, refuse, tell
+from raftoral.cli.options import DEFAULT_URL, Url, print_error, refuse
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -132,35 +132,36 @@ def debug(
             text = read_stdin() if script == "-" else read_text(Path(script))
             session.open(target, on)
         except (OSError, NotText, RaftoralError) as error:
-            tell(
+            print_error(
                 str(error) if isinstance(error, RaftoralError) else f"cannot read {script}: {error}"
             )
             raise typer.Exit(BAD_SCRIPT) from None
         with redirect_stdout(sys.stderr):  # Keep the output of user code out of the report.
-            done = [*run_script(session, text.splitlines())]
-    _report(script, done, output)
-    raise typer.Exit(max((each.code for each in done), default=0))
+            results = [*run_script(session, text.splitlines())]
+    _report(script, results, output)
+    raise typer.Exit(max((each.code for each in results), default=0))
 
 
-def _report(script: str, done: list[Checked], output: Format) -> None:
+def _report(script: str, results: list[Checked], output: Format) -> None:
     from raftoral.cli import render, test_reports
-    from raftoral.cli.testing import Tested, Tried
+    from raftoral.cli.testing import CaseResult, FileResult
     from raftoral_repl.words import printable
 
     if output is Format.JSON:
-        render.json([each._asdict() for each in done])
+        render.json([each._asdict() for each in results])
     elif output is Format.TEXT:
-        for each in done:
-            wrong = [f"FAILED {script}:{each.line}: {each.wrong}"] * bool(each.code)
-            for line in printable([each.prompt + each.command, *each.output, *wrong]):
+        for each in results:
+            failure = [f"FAILED {script}:{each.line}: {each.wrong}"] * bool(each.code)
+            for line in printable([each.prompt + each.command, *each.output, *failure]):
                 print(line.text)
     else:
-        checks = [each for each in done if each.code or each.command.startswith("expect")]
-        tried = (
-            Tried(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code)) for c in checks
+        checks = [each for each in results if each.code or each.command.startswith("expect")]
+        cases = (
+            CaseResult(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code))
+            for c in checks
         )
         write = test_reports.tap if output is Format.TAP else test_reports.junit
-        print(write([Tested(script, tuple(tried))]).rstrip())
+        print(write([FileResult(script, tuple(cases))]).rstrip())
 
 
 def dap(node: Url = DEFAULT_URL) -> None:

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 import typer
 
 from raftoral.cli.canary import MaxFailed, MinRuns, Share  # noqa: TC001 - typer reads the annotations
-from raftoral.cli.candidates import Candidate, candidates_of, signed
+from raftoral.cli.candidates import Candidate, bundle_signature, candidates_of
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
     Sign,
     Url,
-    client_of_all,
     fail,
+    failover_client,
+    print_error,
     refuse,
     signature_of,
-    tell,
 )
 from raftoral.formats import supports
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftoral.registry.models import ModelChange
     from raftoral.runtime.views import DefinitionView
 
-MISFIT_KEPT: Final = 300
+DIVERGENCE_CHARS_MAX: Final = 300
 """The maximum number of characters stored for the reason why runs are incompatible."""
 
 
@@ -63,13 +63,15 @@ class Report:
     wrong: list[str] = field(default_factory=list)
     ended: list[Shape] = field(default_factory=list)
 
-    def kept(self, *, as_fields: bool) -> str:
+    def stored(self, *, as_fields: bool) -> str:
         """Return the replay results to store in the cluster: as fields, or as text until its upgrade is finished.
 
         The reason for an encrypted run is omitted, because it may quote values.
         """
         views = [
-            replace(view, misfit="encrypted" if one.encrypted else view.misfit[:MISFIT_KEPT])
+            replace(
+                view, misfit="encrypted" if one.encrypted else view.misfit[:DIVERGENCE_CHARS_MAX]
+            )
             if not (view := one.view(kind)).fits
             else view
             for kind, found in (("live", self.shapes), ("ended", self.ended))
@@ -101,8 +103,7 @@ def deploy(
     breaking: Annotated[
         bool,
         typer.Option(
-            "--breaking",
-            help="Accept changes that break callers, stored values or compensations.",
+            "--breaking", help="Accept changes that break callers, stored values or compensations."
         ),
     ] = False,
     sample: Annotated[
@@ -131,10 +132,12 @@ def deploy(
     if min_runs is not None and max_failed is None:
         refuse("--min-runs belongs to a failure limit; give --max-failed too")
     candidates = candidates_of(files)
-    signature = signature_of(sign, [each.definition for each in candidates]) or signed(files)
+    signature = signature_of(sign, [each.definition for each in candidates]) or bundle_signature(
+        files
+    )
     from raftoral.cli import render
 
-    with client_of_all(node) as http:
+    with failover_client(node) as http:
         if any(each.definition.reach for each in candidates) and (sign or not signature):
             # Nodes of release 0.3 verify the signature against the definition in their own format.
             format_ = http.status().format
@@ -142,38 +145,40 @@ def deploy(
                 c._replace(definition=c.definition.in_format(format_)) for c in candidates
             ]
             signature = signature_of(sign, [each.definition for each in candidates])
-        known = {(view.name, view.version): view for view in http.definitions()}
-        new = [each for each in candidates if not _is_known(http, known, each.definition)]
-        current = [_for_new_runs(known.values(), each.definition.name) for each in new]
+        deployed = {(view.name, view.version): view for view in http.definitions()}
+        new = [each for each in candidates if not _is_deployed(http, deployed, each.definition)]
+        current = [_current_version(deployed.values(), each.definition.name) for each in new]
         missing = http.missing([each.definition for each in new]) if new else []
         reports = [
-            _checked(http, *each, breaking=breaking, all_runs=require is Require.ALL, sample=sample)
+            _check_version(
+                http, *each, breaking=breaking, all_runs=require is Require.ALL, sample=sample
+            )
             for each in zip(new, current, missing, strict=True)
         ]
-        for line in () if as_json else chain.from_iterable(map(_lines, reports)):
+        for line in () if as_json else chain.from_iterable(map(_report_lines, reports)):
             print(line)
-        warnings = [*_warnings(http, known.values(), candidates, new)]
+        warnings = [*_warnings(http, deployed.values(), candidates, new)]
         for line in () if as_json else warnings:
             print(f"warning: {line}")
-        models = _models(http, known, candidates)
+        models = _model_changes(http, deployed, candidates)
         for line in () if as_json else _model_lines(models, breaking=breaking):
             print(line)
         unsafe = any(each.is_live and not each.change.safe for each in models)
-        wrong = any(report.wrong for report in reports) or (unsafe and not breaking)
+        refused = any(report.wrong for report in reports) or (unsafe and not breaking)
         views: Sequence[DefinitionView] = ()
-        if len(new) > 1 and not wrong and not supports(http.status().format, "deployall"):
-            tell(
+        if len(new) > 1 and not refused and not supports(http.status().format, "deployall"):
+            print_error(
                 "until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none"
             )
-        if confirm and new and not wrong and not dry_run:
+        if confirm and new and not refused and not dry_run:
             share = f", for {percent} % of the new runs" * (percent < 100)
             typer.confirm(f"Deploy this{share}?", abort=True, err=True)
-        if not wrong and not dry_run:
-            against = ["" if now is None else now.meaning_hash for now in current]
+        if not refused and not dry_run:
+            against = ["" if previous is None else previous.meaning_hash for previous in current]
             old = [each for each in candidates if each not in new]
             against += ["" for _ in old]
             canary = {"percent": percent, "max_failed": max_failed, "min_runs": min_runs}
-            views = _deployed(http, [*new, *old], against, note, signature, reports, canary)
+            views = _send_deploy(http, [*new, *old], against, note, signature, reports, canary)
             # If a response was lost, the request was resent, and the cluster no longer reports the versions as new.
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
         hints = [*_canary_hints(http, views)] if percent < 100 else []
@@ -181,7 +186,7 @@ def deploy(
         render.json(
             {
                 "deployed": [*views],
-                "reports": [*map(_plain, reports)],
+                "reports": [*map(_report_json, reports)],
                 "warnings": warnings,
                 "models": [{"workflow": each.workflow, **each.change._asdict()} for each in models],
             }
@@ -193,12 +198,12 @@ def deploy(
             print(f"{view.name} version {view.version} {state}{draft} ({view.meaning_hash[:12]})")
         for line in hints:
             print(line)
-    if wrong:
-        tell("nothing is deployed")
+    if refused:
+        print_error("nothing is deployed")
         raise typer.Exit(1)
 
 
-def _deployed(
+def _send_deploy(
     http: Client,
     candidates: Sequence[Candidate],
     against: Sequence[str],
@@ -221,14 +226,14 @@ def _deployed(
             by=by,
             note=note,
             signature=signature,
-            checks=[each.kept(as_fields=as_fields) for each in reports],
+            checks=[each.stored(as_fields=as_fields) for each in reports],
             **canary,
         )
     except DefinitionRefused as error:
-        tell(f"{error}; nothing is deployed")
+        print_error(f"{error}; nothing is deployed")
         raise typer.Exit(1) from None
     except Unavailable as error:
-        tell(
+        print_error(
             f"{error}. So it is not known whether all of this is deployed or nothing; repeat the command"
         )
         raise typer.Exit(5) from None
@@ -250,13 +255,13 @@ def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[
             yield from pinned_callers(views, view.name)
 
 
-def _is_known(
-    http: Client, known: Mapping[tuple[str, int], DefinitionView], new: Definition
+def _is_deployed(
+    http: Client, deployed: Mapping[tuple[str, int], DefinitionView], new: Definition
 ) -> bool:
     """Return whether a version is already deployed. Exits with 1 if it is deployed with different code."""
     from raftoral.registry.definition import changed_models, changes
 
-    view = known.get((new.name, new.version))
+    view = deployed.get((new.name, new.version))
     if view is None:
         return False
     if view.meaning_hash == new.meaning_hash:
@@ -275,7 +280,7 @@ def _is_known(
     return True
 
 
-class _Model(NamedTuple):
+class _ChangedModel(NamedTuple):
     """A change to a model of ``workflow``. ``is_live`` if runs of that same version may hold the old form."""
 
     workflow: str
@@ -283,26 +288,32 @@ class _Model(NamedTuple):
     is_live: bool
 
 
-def _models(
-    http: Client, known: Mapping[tuple[str, int], DefinitionView], candidates: Sequence[Candidate]
-) -> list[_Model]:
+def _model_changes(
+    http: Client,
+    deployed: Mapping[tuple[str, int], DefinitionView],
+    candidates: Sequence[Candidate],
+) -> list[_ChangedModel]:
     """Compare the models of each Python workflow with its deployed version, or else with the current version."""
     from raftoral.registry.definition import changed_models
 
     found = []
     for new in (each.definition for each in candidates if each.definition.kind == "python"):
-        view = known.get((new.name, new.version)) or _for_new_runs(known.values(), new.name)
+        view = deployed.get((new.name, new.version)) or _current_version(
+            deployed.values(), new.name
+        )
         if view is not None:
             changed = changed_models(http.definition(view.name, view.version), new)
-            found += [_Model(str(new), each, view.version == new.version) for each in changed]
+            found += [
+                _ChangedModel(str(new), each, view.version == new.version) for each in changed
+            ]
     return found
 
 
-def _model_lines(models: Sequence[_Model], *, breaking: bool) -> Iterator[str]:
-    for workflow, its in groupby(models, lambda each: each.workflow):
+def _model_lines(models: Sequence[_ChangedModel], *, breaking: bool) -> Iterator[str]:
+    for workflow, group in groupby(models, lambda each: each.workflow):
         yield f"{workflow}: its models have changed"
         refused = False
-        for _, change, is_live in its:
+        for _, change, is_live in group:
             yield f"  {'safe' if change.safe else 'NOT SAFE' if is_live else 'new':<10} {change}"
             refused |= is_live and not change.safe and not breaking
         if refused:
@@ -312,7 +323,7 @@ def _model_lines(models: Sequence[_Model], *, breaking: bool) -> Iterator[str]:
             )
 
 
-def _for_new_runs(views: Iterable[DefinitionView], name: str) -> DefinitionView | None:
+def _current_version(views: Iterable[DefinitionView], name: str) -> DefinitionView | None:
     active = [each for each in views if each.name == name and each.state == "active"]
     return max(
         active, key=lambda view: view.version if view.percent else -view.version, default=None
@@ -320,10 +331,10 @@ def _for_new_runs(views: Iterable[DefinitionView], name: str) -> DefinitionView 
 
 
 # ------------------------------------------------------------------ checks
-def _checked(
+def _check_version(
     http: Client,
     new: Candidate,
-    now: DefinitionView | None,
+    current: DefinitionView | None,
     missing: dict[int, str],
     *,
     breaking: bool,
@@ -336,35 +347,40 @@ def _checked(
 
     definition, code = new
     report = Report(
-        definition.name, definition.version, 0 if now is None else now.version, nodes=missing
+        definition.name,
+        definition.version,
+        0 if current is None else current.version,
+        nodes=missing,
     )
     if mismatched := [node for node, why in missing.items() if is_mismatch(why)]:
         nodes = ", ".join(map(str, mismatched))
         report.wrong.append(f"its declarations do not match the functions of node {nodes}")
     elif definition.kind == "rwf" and missing and all(missing.values()):
         report.wrong.append(f"no node can run it: {next(iter(missing.values()))}")
-    if now is None:
+    if current is None:
         return report
-    if now.kind == definition.kind:
-        found = _differences(http.definition(now.name, now.version), definition)
-        report.callers.extend(one.text for one in found)
-        if any(one.breaks for one in found) and not breaking:
+    if current.kind == definition.kind:
+        diffs = _differences(http.definition(current.name, current.version), definition)
+        report.callers.extend(one.text for one in diffs)
+        if any(one.breaks for one in diffs) and not breaking:
             report.wrong.append(
-                f"callers may depend on what version {now.version} has; if the change is meant, add --breaking"
+                f"callers may depend on what version {current.version} has; if the change is meant, add --breaking"
             )
     if code is None:
         return report
-    fits = shapes(live_histories(http, definition.name, sample=sample), code, other_undo=breaking)
-    report.shapes.extend(fits)
+    live_shapes = shapes(
+        live_histories(http, definition.name, sample=sample), code, other_undo=breaking
+    )
+    report.shapes.extend(live_shapes)
     report.ended.extend(shapes(ended_histories(http, definition.name), code, other_undo=True))
-    if any(one.other_undo for one in fits):
+    if any(one.changes_compensation for one in live_shapes):
         report.wrong.append(
             "live runs have steps that it would undo in another way; if the change is meant, add --breaking"
         )
-    unfit = sum(one.runs for one in fits if one.misfit)
-    if unfit and all_runs:
+    incompatible = sum(one.runs for one in live_shapes if one.divergence)
+    if incompatible and all_runs:
         report.wrong.append(
-            f"{unfit} live runs do not fit it, and --require all says that they must"
+            f"{incompatible} live runs do not fit it, and --require all says that they must"
         )
     return report
 
@@ -397,14 +413,14 @@ def _warnings(
         if example is None:
             continue
         if all(http.missing([http.definition(name, version)])[0].values()):
-            lacks = "no node has its code, so they are parked"
+            problem = "no node has its code, so they are parked"
         elif has_registry:
-            lacks = "its code is not in these files, so they park once no node has it"
+            problem = "its code is not in these files, so they park once no node has it"
         else:
             continue
         newer = max((number for other, number in given if other == name), default="VERSION")
         yield (
-            f"{name} version {version} has live runs, such as {example.id}, and {lacks}. Keep it in "
+            f"{name} version {version} has live runs, such as {example.id}, and {problem}. Keep it in "
             f"the Registry, or move them: `raftoral migrate {name} --from {version} --to {newer}`"
         )
 
@@ -418,50 +434,50 @@ def _differences(old: Definition, new: Definition) -> list[Difference]:
     if new.kind == "rwf":
         return differences(decode(old.ir), decode(new.ir))
     before, after = (Interface.of(each).parameters for each in (old, new))
-    gone = [Difference(f"input {name} is gone", True) for name in before if name not in after]
-    return gone + [
+    removed = [Difference(f"input {name} is gone", True) for name in before if name not in after]
+    return removed + [
         Difference(f"input {name} is new", False) for name in after if name not in before
     ]
 
 
-def _plain(report: Report) -> dict[str, object]:
+def _report_json(report: Report) -> dict[str, object]:
     """Convert a report to its ``--json`` form."""
     plain = {each.name: getattr(report, each.name) for each in fields(report)}
-    plain["runs"] = [*map(describe, plain.pop("shapes"))]
-    plain["ended"] = [*map(describe, report.ended)]
+    plain["runs"] = [*map(shape_json, plain.pop("shapes"))]
+    plain["ended"] = [*map(shape_json, report.ended)]
     return plain
 
 
-def describe(shape: Shape) -> dict[str, object]:
+def shape_json(shape: Shape) -> dict[str, object]:
     """Convert a shape to its ``--json`` form."""
     return {
         "version": shape.version,
         "runs": shape.runs,
         "example": shape.example,
         "steps": shape.steps,
-        "fits": not shape.misfit,
-        "why": next(iter(shape.misfit), ""),
+        "fits": not shape.divergence,
+        "why": next(iter(shape.divergence), ""),
     }
 
 
-def _lines(report: Report) -> Iterator[str]:
+def _report_lines(report: Report) -> Iterator[str]:
     """Yield the lines of a report for the terminal."""
-    takes = (
+    current = (
         f"new runs take version {report.takes_over_from} now" if report.takes_over_from else "new"
     )
-    yield f"{report.name} version {report.version} ({takes})"
+    yield f"{report.name} version {report.version} ({current})"
     for text in report.callers:
         yield f"  callers    {text}"
-    able = [node for node, why in report.nodes.items() if not why]
-    if len(able) < len(report.nodes):
-        yield f"  nodes      {len(able)} of {len(report.nodes)} can run it"
+    capable = [node for node, why in report.nodes.items() if not why]
+    if len(capable) < len(report.nodes):
+        yield f"  nodes      {len(capable)} of {len(report.nodes)} can run it"
         for node, why in report.nodes.items():
             if why:
                 yield f"             node {node}: {why}"
     for shape in report.shapes:
         yield f"  live runs  {shape.line()}"
     if report.ended:
-        fit = sum(one.runs for one in report.ended if not one.misfit)
+        fit = sum(one.runs for one in report.ended if not one.divergence)
         yield f"  ended runs {fit} of the last {sum(one.runs for one in report.ended)} would have fitted"
     for text in report.wrong:
         yield f"  REFUSED    {text}"

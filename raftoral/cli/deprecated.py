@@ -8,7 +8,7 @@ from argparse import ArgumentError, ArgumentParser
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftoral.cli.options import DEFAULT_URL, tell
+from raftoral.cli.options import DEFAULT_URL, print_error
 from raftoral.errors import UsageError
 from raftoral.textfiles import NotText, read_stdin, read_text
 
@@ -35,76 +35,76 @@ def current(words: list[str]) -> list[str]:
     return (_dev if command == "dev" else _repl)(rest, f"{command} {' '.join(used)}")
 
 
-def _parsed(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
+def _parse(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
     """Parse ``options`` from ``words``. Return their values and the remaining words."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in options:
         parser.add_argument(f"--{name}", action="append")
     try:
-        given, rest = parser.parse_known_args(words)
+        parsed, rest = parser.parse_known_args(words)
     except ArgumentError as error:
         raise UsageError(str(error)) from None
     for name in options:
-        if values := getattr(given, name):
+        if values := getattr(parsed, name):
             if len(set(values)) > 1:
                 raise UsageError(f"--{name} takes one value, but was given {len(values)}")
-            setattr(given, name, values[0])
-    return given, rest
+            setattr(parsed, name, values[0])
+    return parsed, rest
 
 
-def _warn(old: str, words: list[str], more: str = "") -> list[str]:
-    tell(f"warning: `{old}` is deprecated; use `raftoral {shlex.join(words)}`{more}")
+def _warn(old: str, words: list[str], suffix: str = "") -> list[str]:
+    print_error(f"warning: `{old}` is deprecated; use `raftoral {shlex.join(words)}`{suffix}")
     return words
 
 
 def _dev(words: list[str], old: str) -> list[str]:
     if old == "dev --app":
-        given, rest = _parsed(words, "app")
-        return _warn(old, ["dev", given.app, *rest])
+        parsed, rest = _parse(words, "app")
+        return _warn(old, ["dev", parsed.app, *rest])
     # These options configure a cluster node, so translate the command to `start`.
-    given, rest = _parsed(words, "data")
+    parsed, rest = _parse(words, "data")
     trust = [] if "RAFTORAL_TRUST" in os.environ else ["--trust", "user"]
-    return _warn(old, ["start", "--data", given.data or ".raftoral", *trust, *rest])
+    return _warn(old, ["start", "--data", parsed.data or ".raftoral", *trust, *rest])
 
 
 def _repl(words: list[str], old: str) -> list[str]:
-    given, rest = _parsed(words, "history", "script", "on", "app", "node", "generation")
+    parsed, rest = _parse(words, "history", "script", "on", "app", "node", "generation")
     targets = [word for word in rest if not word.startswith("-")]
     if len(targets) != 1:
         raise UsageError(f"`{old}` needs one file or run; see `raftoral repl --help`")
     (target,) = targets
     rest.remove(target)
-    if given.history is not None:
-        if not target.endswith(".rwf") or given.on is not None:
+    if parsed.history is not None:
+        if not target.endswith(".rwf") or parsed.on is not None:
             raise UsageError("--history needs a .rwf file; use `raftoral repl HISTORY --on FILE`")
-        target, given.on = given.history, target
+        target, parsed.on = parsed.history, target
     for name in ("on", "app", "node", "generation", "script"):
-        if (value := getattr(given, name)) is not None:
+        if (value := getattr(parsed, name)) is not None:
             rest += [f"--{name}", value]
-    if given.script is None:
+    if parsed.script is None:
         return _warn(old, ["repl", target, *rest])
     _warn(old, ["debug", target, *rest], ", with `event` for `step` and `reverse-event` for `back`")
-    raise SystemExit(_run_script(target, given))
+    raise SystemExit(_run_script(target, parsed))
 
 
-def _run_script(target: str, given: Namespace) -> int:
+def _run_script(target: str, parsed: Namespace) -> int:
     from raftoral.errors import RaftoralError
     from raftoral_repl.deprecated import run_script
     from raftoral_repl.opening import Cluster, Sources
     from raftoral_repl.session import Session
 
-    name = given.script
+    name = parsed.script
     try:
         text = read_stdin() if name == "-" else read_text(Path(name))
     except (OSError, NotText) as error:
         raise UsageError(f"--script: cannot read {name}: {error}") from None
-    cluster = Cluster(given.node or os.environ.get("RAFTORAL_NODE") or DEFAULT_URL)
+    cluster = Cluster(parsed.node or os.environ.get("RAFTORAL_NODE") or DEFAULT_URL)
     try:
-        session = Session(Sources(cluster, given.app))
-        session.open(target, given.on)
+        session = Session(Sources(cluster, parsed.app))
+        session.open(target, parsed.on)
         return run_script(session, text.splitlines(), name)
     except RaftoralError as error:
-        tell(str(error))
+        print_error(str(error))
         return 1
     finally:
         cluster.close()

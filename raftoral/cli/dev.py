@@ -31,11 +31,11 @@ def dev(
     the new code if their histories replay on it. The other runs are listed, and wait for compatible code.
     """
     host_port(http, "--http")
-    texts = [Path(file) for file in files or () if file.endswith(".rwf")]
+    rwf_files = [Path(file) for file in files or () if file.endswith(".rwf")]
     apps = [file for file in files or () if not file.endswith(".rwf")]
     if len(apps) > 1:
         refuse(f"name one Python application, not {' and '.join(apps)}")
-    for path in (*texts, *(Path(app.partition(":")[0]) for app in apps if ".py" in app)):
+    for path in (*rwf_files, *(Path(app.partition(":")[0]) for app in apps if ".py" in app)):
         if not path.is_file():
             refuse(f"there is no file {path}")
     import asyncio
@@ -49,7 +49,7 @@ def dev(
     logs.set_up("info")
     try:
         require_unix()
-        work = develop(apps[0] if apps else "", texts, data, http)
+        work = develop(apps[0] if apps else "", rwf_files, data, http)
         asyncio.run(until_signal(work, STOP_GRACE_S))
     except UsageError as error:
         refuse(str(error))

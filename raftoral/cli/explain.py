@@ -44,9 +44,9 @@ def explain(
         refuse(f"there is no code {code}; {hint}")
 
 
-def _markdown(one: Explanation) -> str:
-    wrong, right = (f"```python\n{text}\n```" for text in (one.wrong, one.right))
-    return f"# {one.code}: {one.title}\n\n{one.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"
+def _markdown(explanation: Explanation) -> str:
+    wrong, right = (f"```python\n{text}\n```" for text in (explanation.wrong, explanation.right))
+    return f"# {explanation.code}: {explanation.title}\n\n{explanation.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"
 
 
 def _show(text: str) -> None:

@@ -36,8 +36,8 @@ def fmt(
 
     broken = 0
     changed: list[str] = []
-    found = sources(paths)
-    for source in found:
+    files = sources(paths)
+    for source in files:
         diagnostics = Diagnostics()
         clean = source.clean()
         text = format_source(modernized(clean), diagnostics)
@@ -61,7 +61,7 @@ def fmt(
                 rewrite(Path(source.path), text)
                 print(f"formatted {source.path}")
     if paths != [STDIN]:
-        print(_summary(len(found), len(changed), broken, dry=check or diff), file=sys.stderr)
+        print(_summary(len(files), len(changed), broken, dry=check or diff), file=sys.stderr)
     if broken or (check and changed):
         raise typer.Exit(1)
 

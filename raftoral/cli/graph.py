@@ -44,15 +44,15 @@ def graph(
 
     The file must parse; it need not pass every check.
     """
-    found = sources([file])
-    if len(found) != 1:
-        refuse(f"{file} holds {len(found)} files; name one of them")
-    source = found[0].clean()
-    chosen = _chosen(_workflows(source), workflow, file)
+    files = sources([file])
+    if len(files) != 1:
+        refuse(f"{file} holds {len(files)} files; name one of them")
+    source = files[0].clean()
+    selected = _choose(_workflows(source), workflow, file)
     from raftoral.errors import UsageError
 
     try:
-        text = _drawn(chosen, source, form)
+        text = _draw(selected, source, form)
     except UsageError as error:
         fail(str(error))
     if output is None:
@@ -81,22 +81,22 @@ def _workflows(source: Source) -> list[ast.WorkflowDef]:
     return [one for one in tree.items if isinstance(one, ast.WorkflowDef) and one.block]
 
 
-def _chosen(found: Sequence[ast.WorkflowDef], name: str | None, file: str) -> ast.WorkflowDef:
+def _choose(workflows: Sequence[ast.WorkflowDef], name: str | None, file: str) -> ast.WorkflowDef:
     if name is not None:
-        named = [one for one in found if one.name.text == name]
+        named = [workflow for workflow in workflows if workflow.name.text == name]
         if not named:
-            known = ", ".join(one.name.text for one in found) or "none"
+            known = ", ".join(workflow.name.text for workflow in workflows) or "none"
             refuse(f"there is no workflow {name} in {file}; it has {known}")
-        return max(named, key=lambda one: one.version or 0)
-    if not found:
+        return max(named, key=lambda workflow: workflow.version or 0)
+    if not workflows:
         refuse(f"there is no workflow in {file}")
-    if len(found) > 1:
-        names = ", ".join(dict.fromkeys(one.name.text for one in found))
+    if len(workflows) > 1:
+        names = ", ".join(dict.fromkeys(workflow.name.text for workflow in workflows))
         refuse(f"{file} has several workflows; choose one by --workflow: {names}")
-    return found[0]
+    return workflows[0]
 
 
-def _drawn(workflow: ast.WorkflowDef, source: Source, form: Form) -> str:
+def _draw(workflow: ast.WorkflowDef, source: Source, form: Form) -> str:
     if form is Form.MERMAID:
         from raftoral.lang.graph.mermaid import mermaid
 

@@ -14,7 +14,7 @@ from raftoral.cli.options import (
     RunIdArgument,
     Url,
     client,
-    done,
+    report_success,
 )
 
 
@@ -31,7 +31,7 @@ def cancel(
     """
     with client(node) as http:
         http.cancel(run_id, reason=reason, request=request)
-    done(
+    report_success(
         f"run {run_id} is being cancelled; `raftoral show {run_id}` shows when it has ended",
         as_json,
     )
@@ -50,7 +50,7 @@ def terminate(
     """
     with client(node) as http:
         http.terminate(run_id, reason=reason, request=request)
-    done(f"run {run_id} has ended", as_json)
+    report_success(f"run {run_id} has ended", as_json)
 
 
 def skip(
@@ -72,7 +72,7 @@ def skip(
     """
     with client(node) as http:
         http.skip(run_id, step, reason=reason, request=request)
-    done(f"run {run_id} continues without `{step}`", as_json)
+    report_success(f"run {run_id} continues without `{step}`", as_json)
 
 
 def pause(
@@ -88,7 +88,7 @@ def pause(
     """
     with client(node) as http:
         http.pause(run_id, reason=reason, request=request)
-    done(f"run {run_id} is paused; `raftoral resume {run_id}` continues it", as_json)
+    report_success(f"run {run_id} is paused; `raftoral resume {run_id}` continues it", as_json)
 
 
 def resume(
@@ -100,7 +100,7 @@ def resume(
     """Resume a paused run."""
     with client(node) as http:
         http.resume(run_id, request=request)
-    done(f"run {run_id} continues", as_json)
+    report_success(f"run {run_id} continues", as_json)
 
 
 def retry(
@@ -120,7 +120,9 @@ def retry(
     """
     with client(node) as http:
         generation = http.retry(run_id, new_keys=new_key)
-    done(f"run {run_id} continues, as generation {generation}", as_json, {"generation": generation})
+    report_success(
+        f"run {run_id} continues, as generation {generation}", as_json, {"generation": generation}
+    )
 
 
 def fork(
@@ -151,5 +153,5 @@ def fork(
     Prints the id of the new run.
     """
     with client(node) as http:
-        made = http.fork(run_id, at, new_id=new_id, version=version)
-        done(made.id, as_json, made.status() if as_json else None)
+        forked = http.fork(run_id, at, new_id=new_id, version=version)
+        report_success(forked.id, as_json, forked.status() if as_json else None)

@@ -41,10 +41,10 @@ def lint(
     """
     from raftoral.lint.check import Checked
 
-    found = [_checked(target) for target in targets or ["."]]
-    reports = {report.source.path: report for one in found for report in one.reports}
+    results = [_lint_target(target) for target in targets or ["."]]
+    reports = {report.source.path: report for one in results for report in one.reports}
     checked = Checked(
-        tuple(name for one in found for name in one.workflows), tuple(reports.values())
+        tuple(name for one in results for name in one.workflows), tuple(reports.values())
     )
     match output:
         case Format.TEXT:
@@ -56,7 +56,7 @@ def lint(
     raise typer.Exit(1 if checked.has_errors else 0)
 
 
-def _checked(target: str) -> Checked:
+def _lint_target(target: str) -> Checked:
     """Lint one target. Paths in the result are relative to the current folder where possible."""
     from raftoral.lang.source import Source
     from raftoral.lint.check import Checked, Report, check_paths, check_workflows
@@ -79,18 +79,18 @@ def _checked(target: str) -> Checked:
             refuse(str(error))
     else:
         refuse(f"there is no {target} here; give a file, a folder, or MODULE:NAME")
-    here = Path.cwd()
+    cwd = Path.cwd()
     return Checked(
         checked.workflows,
         tuple(
-            Report(Source(_from(here, one.source.path), one.source.text), one.diagnostics)
+            Report(Source(_relative(cwd, one.source.path), one.source.text), one.diagnostics)
             for one in checked.reports
         ),
     )
 
 
-def _from(here: Path, path: str) -> str:
-    return str(Path(path).relative_to(here)) if Path(path).is_relative_to(here) else path
+def _relative(cwd: Path, path: str) -> str:
+    return str(Path(path).relative_to(cwd)) if Path(path).is_relative_to(cwd) else path
 
 
 def _print_text(checked: Checked) -> None:
@@ -103,16 +103,16 @@ def _print_text(checked: Checked) -> None:
     count = len(checked.workflows)
     if not count:
         print("no workflow was found: nothing is decorated with @workflow(...)", file=sys.stderr)
-    what = f"{_counted(count, 'workflow')} checked"
+    summary = f"{_plural(count, 'workflow')} checked"
     if not severities:
-        print(f"{what}: nothing found")
+        print(f"{summary}: nothing found")
     else:
-        print(f"{what}: {_counted(errors, 'error')}, {_counted(warnings, 'warning')}")
+        print(f"{summary}: {_plural(errors, 'error')}, {_plural(warnings, 'warning')}")
         print("an example of each code: raftoral explain CODE", file=sys.stderr)
 
 
-def _counted(count: int, what: str) -> str:
-    return f"{count} {what}" if count == 1 else f"{count} {what}s"
+def _plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _print_json(checked: Checked) -> None:

@@ -41,7 +41,7 @@ class _Json(logging.Formatter):
     """Formats each record as one line of JSON, omitting fields that are None."""
 
     def format(self, record: logging.LogRecord) -> str:
-        found = {
+        entry = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname.lower(),
             "logger": record.name,
@@ -52,7 +52,7 @@ class _Json(logging.Formatter):
             else record.exc_text,
         }
         return json.dumps(
-            {name: value for name, value in found.items() if value is not None}, default=str
+            {name: value for name, value in entry.items() if value is not None}, default=str
         )
 
 
@@ -62,8 +62,8 @@ def set_up(default: str) -> None:
     RAFTORAL_LOG sets the level (debug, info, warning or error) and overrides ``default``.
     RAFTORAL_LOG_FORMAT=json selects JSON lines.
     """
-    wanted = os.environ.get("RAFTORAL_LOG", default).lower()
-    level = wanted if wanted in LEVELS else default
+    requested = os.environ.get("RAFTORAL_LOG", default).lower()
+    level = requested if requested in LEVELS else default
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_OneLine("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     if os.environ.get("RAFTORAL_LOG_FORMAT", "").lower() == "json":
@@ -73,7 +73,7 @@ def set_up(default: str) -> None:
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)  # for the loggers of other libraries
     logging.getLogger("raftoral").setLevel(level.upper())
-    if wanted != level:
+    if requested != level:
         logging.getLogger("raftoral").warning(
-            "RAFTORAL_LOG is one of %s, not %r; using %s", ", ".join(LEVELS), wanted, default
+            "RAFTORAL_LOG is one of %s, not %r; using %s", ", ".join(LEVELS), requested, default
         )

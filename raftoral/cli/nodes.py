@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, leaves_to_subcommand
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_subcommand
 from raftoral.storage.disk_space import in_words
 
 if TYPE_CHECKING:
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.views import NodeView
 
-LOOK_EVERY_S: Final = 0.2
-ASK_WHY_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 0.2
+PLAN_POLL_INTERVAL_S: Final = 1.0
 
 app = typer.Typer(help="List the nodes of the cluster, or remove one.")
 
@@ -43,7 +43,7 @@ Grace = Annotated[
 @app.callback(invoke_without_command=True)
 def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List the nodes of the cluster, or remove one."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     with client(node) as http:
         views = http.nodes()
@@ -53,7 +53,7 @@ def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fal
         render.json(views)
         return
     table(views)
-    _print_gaps(views)
+    _print_missing_code(views)
 
 
 @app.command()
@@ -71,12 +71,12 @@ def remove(
     """
     with client(node) as http:
         views = http.nodes()
-        leaver = next((each for each in views if which in (str(each.id), each.name)), None)
-        http.remove_node(which, grace=_span(grace))
-        if leaver is None:
+        leaving = next((each for each in views if which in (str(each.id), each.name)), None)
+        http.remove_node(which, grace=_parse_grace(grace))
+        if leaving is None:
             print(f"node {which} has left the cluster")
             return
-        _see_off(node, http, views, leaver, no_wait=no_wait, timeout=timeout)
+        _await_removal(node, http, views, leaving, no_wait=no_wait, timeout=timeout)
 
 
 @app.command()
@@ -89,73 +89,73 @@ def leave(
     """
     with client(node) as http:
         views = http.nodes()
-        leaver = next(each for each in views if each.this)
-        http.remove_node(leaver.id, grace=_span(grace))
-        _see_off(node, http, views, leaver, no_wait=no_wait, timeout=timeout)
+        leaving = next(each for each in views if each.this)
+        http.remove_node(leaving.id, grace=_parse_grace(grace))
+        _await_removal(node, http, views, leaving, no_wait=no_wait, timeout=timeout)
 
 
-def _span(given: str | None) -> str | timedelta | None:
+def _parse_grace(given: str | None) -> str | timedelta | None:
     """Interpret a bare number as seconds, as --stop-grace does."""
     if given is not None and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", given):
         return timedelta(seconds=float(given))
     return given
 
 
-def _see_off(
+def _await_removal(
     url: str,
     http: Client,
     views: Sequence[NodeView],
-    leaver: NodeView,
+    leaving: NodeView,
     *,
     no_wait: bool,
     timeout: float | None,
 ) -> None:
     """Wait until a node has left the cluster, printing its progress."""
-    called = f"node {leaver.id} ({leaver.name})"
+    label = f"node {leaving.id} ({leaving.name})"
     if no_wait:
-        print(f"{called} is leaving the cluster; `raftoral nodes` shows the progress")
+        print(f"{label} is leaving the cluster; `raftoral nodes` shows the progress")
         return
-    if leaver.this:
+    if leaving.this:
         # The leaving node cannot report its own removal, so poll another node.
         others = [each.http for each in views if each.alive and not each.this and each.http]
         if not others:
             print(
-                f"{called} is leaving the cluster; no other node is known that could show the progress"
+                f"{label} is leaving the cluster; no other node is known that could show the progress"
             )
             return
         with client(f"http://{others[0]}") as other:
-            _wait(url, other, leaver, timeout)
+            _poll_until_removed(url, other, leaving, timeout)
     else:
-        _wait(url, http, leaver, timeout)
-    print(f"{called} has left the cluster")
+        _poll_until_removed(url, http, leaving, timeout)
+    print(f"{label} has left the cluster")
 
 
-def _wait(url: str, http: Client, leaver: NodeView, timeout: float | None) -> None:
-    end = None if timeout is None else time.monotonic() + timeout
-    told = ""
-    asks_at = time.monotonic() + ASK_WHY_EVERY_S
+def _poll_until_removed(url: str, http: Client, leaving: NodeView, timeout: float | None) -> None:
+    deadline = None if timeout is None else time.monotonic() + timeout
+    reported = ""
+    next_plan_poll = time.monotonic() + PLAN_POLL_INTERVAL_S
     reasons: list[str] = []
     while True:
-        view = next((each for each in http.nodes() if each.id == leaver.id), None)
+        view = next((each for each in http.nodes() if each.id == leaving.id), None)
         if view is None:
             return
-        left = f"owns {view.owned_runs} runs, is in {len(view.groups)} groups"
-        if left != told:
-            told = left
-            print(f"node {view.id} leaves: it {left}", flush=True)
-        if view.owned_runs and time.monotonic() > asks_at:
-            asks_at = time.monotonic() + ASK_WHY_EVERY_S
+        remaining = f"owns {view.owned_runs} runs, is in {len(view.groups)} groups"
+        if remaining != reported:
+            reported = remaining
+            print(f"node {view.id} leaves: it {remaining}", flush=True)
+        if view.owned_runs and time.monotonic() > next_plan_poll:
+            next_plan_poll = time.monotonic() + PLAN_POLL_INTERVAL_S
             lines = http.status().plan.splitlines()
             waits = [line for line in lines if line.startswith(f"node {view.id} waits")]
             if waits and waits != reasons:
                 reasons = waits
                 print(f"{waits[0]}; repeat the command with --grace to change how long", flush=True)
-        if end is not None and time.monotonic() > end:
+        if deadline is not None and time.monotonic() > deadline:
             fail(
                 f"node {view.id} has not left within {timeout:g} s and continues to leave; "
                 f"`raftoral nodes --node {url}` shows the progress"
             )
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def table(views: Iterable[NodeView]) -> None:
@@ -195,7 +195,7 @@ def table(views: Iterable[NodeView]) -> None:
     )
 
 
-def _print_gaps(views: Iterable[NodeView]) -> None:
+def _print_missing_code(views: Iterable[NodeView]) -> None:
     """Print the nodes whose code for a deployed Python workflow is missing or different."""
     for view in views:
         for why in view.gaps:

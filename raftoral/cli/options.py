@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 DEFAULT_URL = "http://127.0.0.1:7480"
 
 
-def _or_near(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
+def _resolve_node(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
     source = context.get_parameter_source(param.name or "")
     return node_url(url, is_default=source is not None and source.name == "DEFAULT")
 
@@ -35,8 +35,8 @@ def node_url(url: str, *, is_default: bool) -> str:
     if not is_default:
         return f"unix:{socket_of(url)}" if url and ":" not in url and Path(url).is_dir() else url
 
-    near = nodes_in(Path())
-    return f"unix:{near[0]}" if len(near) == 1 else url
+    sockets = nodes_in(Path())
+    return f"unix:{sockets[0]}" if len(sockets) == 1 else url
 
 
 Url = Annotated[
@@ -45,7 +45,7 @@ Url = Annotated[
         "--node",
         metavar="URL",
         envvar="RAFTORAL_NODE",
-        callback=_or_near,
+        callback=_resolve_node,
         help="The node's URL or data folder. A single node whose data folder is in the current folder is found automatically.",
     ),
 ]
@@ -57,7 +57,7 @@ Request = Annotated[
         "--request", metavar="ID", help="An idempotency key: repeats with the same id apply once."
     ),
 ]
-OtherUndo = Annotated[
+AllowChangedCompensations = Annotated[
     bool,
     typer.Option(
         "--other-undo", help="Accept that completed steps would be compensated differently."
@@ -85,15 +85,15 @@ Where = Annotated[
         help='Only these runs, for example: error == "Timeout" or (age > 2h and cells.total >= 100).',
     ),
 ]
-_LAYOUT = "\n\t"
+_KEPT_WHITESPACE = "\n\t"
 
-PATIENCE_S: Final = 30.0
+RETRY_TIMEOUT_S: Final = 30.0
 """How long a command retries a request when it must learn the outcome."""
 
 RunIdArgument = Annotated[str, typer.Argument(metavar="RUN", help="The id of a run.")]
 
 
-def leaves_to_subcommand(context: typer.Context) -> bool:
+def has_subcommand(context: typer.Context) -> bool:
     """Return whether a subcommand follows. Exits with 2 if an option precedes it, since it would be ignored."""
     if context.invoked_subcommand is None:
         return False
@@ -118,7 +118,7 @@ def client(url: str) -> Client:
         refuse(str(error))
 
 
-def client_of_all(url: str) -> Client:
+def failover_client(url: str) -> Client:
     """Return a client for the node at ``url`` that fails over to the other nodes."""
     from raftoral.client.clients import Client
 
@@ -127,7 +127,7 @@ def client_of_all(url: str) -> Client:
     if url.startswith("unix:"):
         others = []  # They would require a token, and perhaps TLS.
     return Client(
-        [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=PATIENCE_S
+        [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=RETRY_TIMEOUT_S
     )
 
 
@@ -144,22 +144,22 @@ def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
         refuse(str(error))
 
 
-def tell(message: str) -> None:
+def print_error(message: str) -> None:
     """Print a message to stderr, escaping control characters that untrusted text may contain."""
     from raftoral.replay.text import visible
 
-    print(f"raftoral: {visible(message, keep=_LAYOUT)}", file=sys.stderr)
+    print(f"raftoral: {visible(message, keep=_KEPT_WHITESPACE)}", file=sys.stderr)
 
 
 def refuse(message: str) -> NoReturn:
     """Print a usage error and exit with 2."""
-    tell(message)
+    print_error(message)
     raise typer.Exit(2)
 
 
 def fail(message: str) -> NoReturn:
     """Print an error and exit with 1."""
-    tell(message)
+    print_error(message)
     raise typer.Exit(1)
 
 
@@ -175,8 +175,8 @@ def read_text(name: str, option: str, limit: str = "") -> str:
     except OSError as error:
         refuse(f"{option}: cannot read {name}: {error.strerror}")
     except textfiles.NotText as error:
-        more = f"; {limit}" if limit and isinstance(error, textfiles.TooLarge) else ""
-        refuse(f"{option}: {'standard input' if name == '-' else name} {error}{more}")
+        hint = f"; {limit}" if limit and isinstance(error, textfiles.TooLarge) else ""
+        refuse(f"{option}: {'standard input' if name == '-' else name} {error}{hint}")
 
 
 def read_json(text: str, option: str) -> Any:
@@ -206,22 +206,22 @@ def read_json(text: str, option: str) -> Any:
     return value
 
 
-def done(text: str, as_json: bool, answer: object = None) -> None:
+def report_success(text: str, as_json: bool, result: object = None) -> None:
     """Report success: print ``text``, or with ``as_json`` the result (by default ``{"ok": true}``)."""
     if not as_json:
         print(text)
         return
     from raftoral.cli import render
 
-    render.json({"ok": True} if answer is None else answer)
+    render.json({"ok": True} if result is None else result)
 
 
-def moment(text: str | None, option: str) -> datetime | None:
-    """Parse an optional timestamp option; see `needed_moment`."""
-    return None if text is None else needed_moment(text, option)
+def parse_optional_time(text: str | None, option: str) -> datetime | None:
+    """Parse an optional timestamp option; see `parse_time`."""
+    return None if text is None else parse_time(text, option)
 
 
-def needed_moment(text: str, option: str) -> datetime:
+def parse_time(text: str, option: str) -> datetime:
     """Parse an ISO 8601 timestamp (UTC unless it has a zone), or a duration before now such as ``2h``."""
     from datetime import UTC, datetime
 
@@ -250,18 +250,18 @@ def host_port(text: str, option: str) -> tuple[str, int]:
     return text.rpartition(":")[0], port
 
 
-def split(values: Sequence[str]) -> list[str]:
+def split_commas(values: Sequence[str]) -> list[str]:
     """Flatten the values of a repeatable option that also accepts comma-separated lists."""
     return [part.strip() for value in values for part in value.split(",") if part.strip()]
 
 
 def attributes_of(texts: list[str] | None) -> dict[str, Any]:
     """Parse --attr options into a mapping from checkpoint to value. A value that is not JSON is a string."""
-    cells: dict[str, Any] = {}
+    checkpoints: dict[str, Any] = {}
     for path, value in map(_attribute, texts or ()):
-        if cells.setdefault(path, value) != value:
+        if checkpoints.setdefault(path, value) != value:
             refuse(f"--attr has two values for {path}; to match either, use --where with `or`")
-    return cells
+    return checkpoints
 
 
 def _attribute(text: str) -> tuple[str, Any]:

@@ -11,7 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftoral.api.embedded import Node
-from raftoral.cli import CUT_OFF, GRACE_S
+from raftoral.cli import CUT_OFF_MESSAGE, GRACE_S
 from raftoral.errors import NodeRemoved
 from raftoral.registry.apps import load_app
 from raftoral.system import require_unix
@@ -20,8 +20,8 @@ from raftoral.transport.descriptors import raise_limit
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-PYTHON_THRESHOLDS: Final = (700, 2_000)
-YOUNG_OBJECTS: Final = 10_000
+DEFAULT_GC_THRESHOLDS: Final = (700, 2_000)
+NODE_GC_THRESHOLD: Final = 10_000
 """First-generation garbage collection thresholds: the defaults of Python releases, and the one for a node."""
 
 
@@ -47,7 +47,7 @@ async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
             loop.remove_signal_handler(number)
             signal.signal(number, signal.SIG_DFL)
         serving.cancel()
-        loop.call_later(grace_s + GRACE_S, _leave, None)
+        loop.call_later(grace_s + GRACE_S, _exit_now, None)
 
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop)
@@ -61,23 +61,23 @@ async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
         problem = error
         raise
     finally:
-        if await _does_anything_go_on():
-            _leave(problem)
+        if await _cancel_remaining_tasks():
+            _exit_now(problem)
 
 
-async def _does_anything_go_on() -> bool:
+async def _cancel_remaining_tasks() -> bool:
     """Cancel all other tasks and wait up to `GRACE_S`. Return whether any is still running."""
-    left = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in left:
+    remaining = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in remaining:
         task.cancel()
-    return bool(left and (await asyncio.wait(left, timeout=GRACE_S))[1])
+    return bool(remaining and (await asyncio.wait(remaining, timeout=GRACE_S))[1])
 
 
-def _leave(problem: BaseException | None) -> NoReturn:
+def _exit_now(problem: BaseException | None) -> NoReturn:
     """Exit the process immediately, because `asyncio.run` would wait forever for the remaining tasks."""
     if problem is not None:
         print(f"raftoral: {problem}", file=sys.stderr)
-    print(CUT_OFF, file=sys.stderr, flush=True)
+    print(CUT_OFF_MESSAGE, file=sys.stderr, flush=True)
     logging.shutdown()
     os._exit(0 if problem is None else 1)
 
@@ -88,7 +88,7 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
     node = Node(registry, **options)
     node.shared = shared
     async with node:
-        _collect_less()
+        _tune_gc()
         print(await announcement(node), flush=True)
         # Wait until a signal cancels this task, the node's disk fails, or the node leaves the cluster.
         failure = await node.failed()
@@ -97,16 +97,16 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
         print(f"raftoral: {failure}", flush=True)
 
 
-def _collect_less() -> None:
+def _tune_gc() -> None:
     """Make garbage collection less frequent in a dedicated node process, unless the application has tuned it.
 
     Modules live as long as the process, and steps create no reference cycles. With the default threshold, each
     batch of steps in flight is scanned several times.
     """
     young, *older = gc.get_threshold()
-    if young in PYTHON_THRESHOLDS:
+    if young in DEFAULT_GC_THRESHOLDS:
         gc.freeze()
-        gc.set_threshold(YOUNG_OBJECTS, *older)
+        gc.set_threshold(NODE_GC_THRESHOLD, *older)
 
 
 async def announcement(node: Node) -> str:

@@ -12,9 +12,9 @@ from raftoral.cli.options import (
     Request,
     Url,
     client,
-    done,
-    leaves_to_subcommand,
+    has_subcommand,
     refuse,
+    report_success,
 )
 
 NONE: Final = "none"
@@ -25,7 +25,7 @@ app = typer.Typer(help="List the queues, or change their limits.")
 @app.callback(invoke_without_command=True)
 def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List the queues, or change their limits."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     with client(node) as http:
         views = http.queues()
@@ -41,9 +41,11 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
                 view.name,
                 str(view.running),
                 str(view.waiting),
-                _limit(view.concurrency) if view.declared else "not declared: nothing starts",
-                "" if view.rate is None else f"{view.rate} in {_span(view.per_ms)}",
-                _limit(view.per_key),
+                _format_limit(view.concurrency)
+                if view.declared
+                else "not declared: nothing starts",
+                "" if view.rate is None else f"{view.rate} in {_format_period(view.per_ms)}",
+                _format_limit(view.per_key),
             )
             for view in views
         ],
@@ -78,7 +80,7 @@ def set_(
     from raftoral.runtime.views import QueueView
 
     changes = {
-        field: _number(option, text)
+        field: _parse_limit(option, text)
         for option, field, text in (
             ("--concurrency", "concurrency", concurrency),
             ("--rate", "rate", rate),
@@ -96,11 +98,13 @@ def set_(
             "per_key": old.per_key,
             **changes,
         }
-        http.set_queue(Queue(name, per=per or _span(old.per_ms), **limits), request=request)
-    done(f"queue {name} has new limits", as_json)
+        http.set_queue(
+            Queue(name, per=per or _format_period(old.per_ms), **limits), request=request
+        )
+    report_success(f"queue {name} has new limits", as_json)
 
 
-def _number(option: str, text: str) -> int | None:
+def _parse_limit(option: str, text: str) -> int | None:
     if text == NONE:
         return None
     if not (text.isascii() and text.isdecimal()) or len(text) > 9:
@@ -108,11 +112,11 @@ def _number(option: str, text: str) -> int | None:
     return int(text)
 
 
-def _limit(number: int | None) -> str:
+def _format_limit(number: int | None) -> str:
     return "" if number is None else str(number)
 
 
-def _span(millis: int) -> str:
+def _format_period(millis: int) -> str:
     from raftoral.values import format_span, span_of
 
     return format_span(span_of(millis))

@@ -17,7 +17,7 @@ import typer
 from raftoral.api.embedded import Node
 from raftoral.cli import GRACE_S
 from raftoral.cli.candidates import text_of
-from raftoral.cli.options import tell
+from raftoral.cli.options import print_error
 from raftoral.cli.process import announcement
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.registry.apps import load_app, source_folders
@@ -25,15 +25,15 @@ from raftoral.registry.apps import load_app, source_folders
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-LOOK_EVERY_S: Final = 0.3
+POLL_INTERVAL_S: Final = 0.3
 
 STOP_GRACE_S: Final = 1.0
 """How long activities may continue after an edit. They are then interrupted, and retried later."""
 
 
-async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
+async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> None:
     """Run one node with the workflows of a Python application and of `.rwf` files, reloading on change."""
-    files = Files([*texts, *([Path(app.partition(":")[0])] if app else [])])
+    files = FileWatcher([*rwf_files, *([Path(app.partition(":")[0])] if app else [])])
     problem: UsageError | None = None
     try:
         registry = load_app(app) if app else None
@@ -41,9 +41,9 @@ async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
         problem = error
     files.add_loaded()
     if problem is not None:
-        tell(f"{problem}\nThe node starts once you have saved a correction.")
+        print_error(f"{problem}\nThe node starts once you have saved a correction.")
         await files.changed()
-        _start_again()
+        _restart_process()
     node = Node(
         registry,
         data=data,
@@ -54,44 +54,44 @@ async def develop(app: str, texts: list[Path], data: Path, http: str) -> None:
     )
     node.shared = False  # Fail if the data folder is in use, instead of joining the other process.
     async with node:
-        await _deploy(node, texts)
+        await _deploy(node, rwf_files)
         print(await announcement(node), flush=True)
-        failing = asyncio.create_task(node.failed())
+        failure = asyncio.create_task(node.failed())
         try:
-            code = await _until_other_code(node, texts, files, failing)
+            code = await _redeploy_until_python_changes(node, rwf_files, files, failure)
         finally:
-            failing.cancel()
-            await asyncio.wait([failing])
+            failure.cancel()
+            await asyncio.wait([failure])
         print(f"{', '.join(file.name for file in code)} changed: the node starts again", flush=True)
         # A synchronous activity cannot be interrupted, and would delay the restart until it finishes.
-        asyncio.get_running_loop().call_later(STOP_GRACE_S + GRACE_S, _start_again)
-    _start_again()
+        asyncio.get_running_loop().call_later(STOP_GRACE_S + GRACE_S, _restart_process)
+    _restart_process()
 
 
-async def _until_other_code(
-    node: Node, texts: list[Path], files: Files, failing: asyncio.Task[BaseException]
+async def _redeploy_until_python_changes(
+    node: Node, rwf_files: list[Path], files: FileWatcher, failure: asyncio.Task[BaseException]
 ) -> list[Path]:
     """Redeploy `.rwf` files as they change, until Python files change and compile. Return those files."""
     while True:
-        saving = asyncio.create_task(files.changed())
-        await asyncio.wait([saving, failing], return_when=asyncio.FIRST_COMPLETED)
-        if failing.done():
-            saving.cancel()
-            raise failing.result()
-        saved = saving.result()
+        change = asyncio.create_task(files.changed())
+        await asyncio.wait([change, failure], return_when=asyncio.FIRST_COMPLETED)
+        if failure.done():
+            change.cancel()
+            raise failure.result()
+        saved = change.result()
         if any(file.suffix == ".rwf" for file in saved):
-            await _deploy(node, texts)
+            await _deploy(node, rwf_files)
         code = [file for file in saved if file.suffix == ".py"]
         if code and all(map(_compiles, code)):
             return code
 
 
-async def _deploy(node: Node, texts: Iterable[Path]) -> None:
-    for path in texts:
+async def _deploy(node: Node, rwf_files: Iterable[Path]) -> None:
+    for path in rwf_files:
         try:
             await node.deploy(text_of(path), path=str(path))
         except RaftoralError as error:
-            tell(str(error))
+            print_error(str(error))
         except typer.Exit:
             pass  # The file is unreadable, and `text_of` has printed the error.
 
@@ -101,45 +101,45 @@ def _compiles(file: Path) -> bool:
     try:
         compile(file.read_bytes(), file, "exec")
     except (SyntaxError, ValueError) as error:
-        tell(f"{file}: {error}")
+        print_error(f"{file}: {error}")
         return False
     except OSError:
         pass  # The file was removed. If it is still needed, loading the code will fail.
     return True
 
 
-def _start_again() -> NoReturn:
+def _restart_process() -> NoReturn:
     """Re-execute the current command in this process, which discards all of the old code."""
     sys.stderr.flush()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
 
-class Files:
+class FileWatcher:
     """Detects changes to the `.py` and `.rwf` files in the folders of the loaded code."""
 
     def __init__(self, named: Iterable[Path]) -> None:
         self._folders = {file.resolve().parent for file in named}
-        self._seen = self._look()
+        self._snapshot = self._scan()
 
     def add_loaded(self) -> None:
         """Also watch the folders of the modules that have been imported since."""
         self._folders |= source_folders()
-        self._seen = {**self._look(), **self._seen}
+        self._snapshot = {**self._scan(), **self._snapshot}
 
     async def changed(self) -> list[Path]:
         """Wait until files are modified, created or removed, and return them."""
-        while (now := self._look()) == self._seen:  # noqa: ASYNC110 - there is no event to await
-            await asyncio.sleep(LOOK_EVERY_S)
-        before, self._seen = self._seen, now
-        return sorted(file for file in {*before, *now} if before.get(file) != now.get(file))
+        while (current := self._scan()) == self._snapshot:  # noqa: ASYNC110 - there is no event to await
+            await asyncio.sleep(POLL_INTERVAL_S)
+        before, self._snapshot = self._snapshot, current
+        return sorted(file for file in {*before, *current} if before.get(file) != current.get(file))
 
-    def _look(self) -> dict[Path, tuple[int, int]]:
-        found = {}
+    def _scan(self) -> dict[Path, tuple[int, int]]:
+        stats = {}
         for folder in self._folders:
             for file in (*folder.glob("*.py"), *folder.glob("*.rwf")):
                 try:
                     status = file.stat()
                 except OSError:
                     continue  # Removed since the folder was listed.
-                found[file] = status.st_mtime_ns, status.st_size
-        return found
+                stats[file] = status.st_mtime_ns, status.st_size
+        return stats

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PATIENCE_SECONDS: Final = 0.5
+PROGRESS_DELAY_SECONDS: Final = 0.5
 """How long an operation runs before a progress bar appears."""
 
 
@@ -45,7 +45,7 @@ def line(text: str, file: TextIO | None = None) -> None:
     print(visible(text), file=file)
 
 
-def moment(millis: int) -> str:
+def timestamp(millis: int) -> str:
     """Format a timestamp (milliseconds since 1970) in UTC, to the second."""
     return datetime.fromtimestamp(millis // 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
@@ -67,12 +67,12 @@ def _rich_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    shown = Table(box=SIMPLE_HEAD, pad_edge=False)
+    output = Table(box=SIMPLE_HEAD, pad_edge=False)
     for name in columns:
-        shown.add_column(name, overflow="fold")
+        output.add_column(name, overflow="fold")
     for row in rows:
-        shown.add_row(*(Text(cell) for cell in row))
-    Console().print(shown)
+        output.add_row(*(Text(cell) for cell in row))
+    Console().print(output)
 
 
 def _plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
@@ -82,7 +82,7 @@ def _plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         print(line.rstrip())
 
 
-def reports(text: str) -> None:
+def diagnostics(text: str) -> None:
     """Print compiler diagnostics, in colour on a terminal."""
     if not text:
         return
@@ -92,15 +92,15 @@ def reports(text: str) -> None:
     from rich.console import Console
     from rich.text import Text
 
-    shown = Text(text)
-    shown.highlight_regex(r"(?m)^error\[\w+\]", "bold red")
-    shown.highlight_regex(r"(?m)^warning\[\w+\]", "bold yellow")
-    shown.highlight_regex(r"(?m)(?<=\]): .*$", "bold")
-    shown.highlight_regex(r"(?m)^ *(-->|\||=|\d+ \|)", "blue")
-    shown.highlight_regex(r"(?m)(?<=\| )[ \t]*\^+.*$", "red")
-    shown.highlight_regex(r"(?m)(?<=\| )[ \t]*-+(?= |$).*$", "cyan")
-    shown.highlight_regex(r"(?m)(?<== )help:", "green")
-    Console(soft_wrap=True, highlight=False).print(shown, end="")
+    styled = Text(text)
+    styled.highlight_regex(r"(?m)^error\[\w+\]", "bold red")
+    styled.highlight_regex(r"(?m)^warning\[\w+\]", "bold yellow")
+    styled.highlight_regex(r"(?m)(?<=\]): .*$", "bold")
+    styled.highlight_regex(r"(?m)^ *(-->|\||=|\d+ \|)", "blue")
+    styled.highlight_regex(r"(?m)(?<=\| )[ \t]*\^+.*$", "red")
+    styled.highlight_regex(r"(?m)(?<=\| )[ \t]*-+(?= |$).*$", "cyan")
+    styled.highlight_regex(r"(?m)(?<== )help:", "green")
+    Console(soft_wrap=True, highlight=False).print(styled, end="")
 
 
 def markdown(text: str) -> None:
@@ -111,14 +111,14 @@ def markdown(text: str) -> None:
     Console(width=min(Console().width, 100)).print(Markdown(text, code_theme="ansi_dark"))
 
 
-def followed(items: Iterable[T], title: str, total: int | None) -> Iterator[T]:
+def with_progress(items: Iterable[T], title: str, total: int | None) -> Iterator[T]:
     """Yield ``items``. If that is slow and stderr is a terminal, show a progress bar."""
-    began, bar = time.monotonic(), None
+    started, bar = time.monotonic(), None
     try:
         for count, item in enumerate(items, 1):
-            late = time.monotonic() - began >= PATIENCE_SECONDS
-            if bar is None and late and sys.stderr.isatty():
-                bar = _bar(title, total)
+            is_slow = time.monotonic() - started >= PROGRESS_DELAY_SECONDS
+            if bar is None and is_slow and sys.stderr.isatty():
+                bar = _progress_bar(title, total)
                 bar.start()
             if bar is not None:
                 bar.update(bar.task_ids[0], completed=count)
@@ -128,7 +128,7 @@ def followed(items: Iterable[T], title: str, total: int | None) -> Iterator[T]:
             bar.stop()
 
 
-def _bar(title: str, total: int | None) -> Progress:
+def _progress_bar(title: str, total: int | None) -> Progress:
     from rich.console import Console
     from rich.markup import escape
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -140,12 +140,12 @@ def _bar(title: str, total: int | None) -> Progress:
     return bar
 
 
-def facts(lines: Sequence[tuple[str, str]]) -> None:
+def fields(lines: Sequence[tuple[str, str]]) -> None:
     """Print aligned (name, value) pairs, one per line. Multi-line values are indented."""
     width = max(len(name) for name, _ in lines)
     for name, value in lines:
-        told = visible(value, keep="\n").replace("\n", "\n" + " " * (width + 2))
-        print(f"{name.ljust(width)}  {told}")
+        text = visible(value, keep="\n").replace("\n", "\n" + " " * (width + 2))
+        print(f"{name.ljust(width)}  {text}")
 
 
 def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence[str]]]]]) -> None:
@@ -165,12 +165,12 @@ def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence
         for screen in screens:
             parts: list[RenderableType] = []
             for title, columns, rows in screen:
-                heads = [Column(name, no_wrap=True, max_width=24) for name in columns[:-1]]
-                heads += [Column(name, no_wrap=True, ratio=1) for name in columns[-1:]]
-                shown = Table(*heads, box=None, expand=True, header_style="dim")
+                headers = [Column(name, no_wrap=True, max_width=24) for name in columns[:-1]]
+                headers += [Column(name, no_wrap=True, ratio=1) for name in columns[-1:]]
+                grid = Table(*headers, box=None, expand=True, header_style="dim")
                 for row in rows:
-                    shown.add_row(*(Text(visible(cell)) for cell in row))
-                parts += [Text(visible(title), "bold"), *([shown] if rows else []), ""]
+                    grid.add_row(*(Text(visible(cell)) for cell in row))
+                parts += [Text(visible(title), "bold"), *([grid] if rows else []), ""]
             live.update(Group(*parts), refresh=True)
 
 
@@ -206,7 +206,7 @@ class DemoScreen:
             self._live.stop()
             self._live = None
 
-    def say(self, line: str) -> None:
+    def log(self, line: str) -> None:
         """Print a permanent line above the live display."""
         if self._live is not None:
             self._live.console.print(f"demo: {line}", markup=False, highlight=False)
@@ -216,12 +216,12 @@ class DemoScreen:
     def show(self, nodes: Sequence[NodeProcess], runs: Sequence[RunView]) -> None:
         """Display the progress of the runs."""
         if self._live is not None:
-            self._live.update(_picture(nodes, runs, self._runs))
+            self._live.update(_demo_display(nodes, runs, self._runs))
         elif time.monotonic() - self._last >= 1:
             self._last = time.monotonic()
             ended = sum(run.ended for run in runs)
             events = sum(run.events for run in runs)
-            self.say(f"{len(runs)} runs, {ended} ended, {events} events settled")
+            self.log(f"{len(runs)} runs, {ended} ended, {events} events settled")
 
     def summary(self, lines: Sequence[tuple[str, str]]) -> None:
         """Stop the live display and print the results."""
@@ -229,7 +229,9 @@ class DemoScreen:
         table(("demo", "found"), lines)
 
 
-def _picture(nodes: Sequence[NodeProcess], runs: Sequence[RunView], count: int) -> RenderableType:
+def _demo_display(
+    nodes: Sequence[NodeProcess], runs: Sequence[RunView], count: int
+) -> RenderableType:
     from rich.box import SIMPLE_HEAD
     from rich.console import Group
     from rich.progress_bar import ProgressBar
@@ -238,13 +240,13 @@ def _picture(nodes: Sequence[NodeProcess], runs: Sequence[RunView], count: int) 
 
     live = Counter(run.owner for run in runs if not run.ended)
     ended = Counter(run.owner for run in runs if run.ended)
-    shown = Table(box=SIMPLE_HEAD, pad_edge=False)
+    grid = Table(box=SIMPLE_HEAD, pad_edge=False)
     for name in ("node", "process", "state", "owns", "ended there", ""):
-        shown.add_column(name, justify="right" if name in ("owns", "ended there") else "left")
+        grid.add_column(name, justify="right" if name in ("owns", "ended there") else "left")
     for node in nodes:
         state = Text("killed", "bold red") if node.killed else Text("up", "green")
         owned = live[node.number]
-        shown.add_row(
+        grid.add_row(
             node.name,
             str(node.pid),
             state,
@@ -257,4 +259,4 @@ def _picture(nodes: Sequence[NodeProcess], runs: Sequence[RunView], count: int) 
     line = Text(f"{done} of {count} runs ended, {len(runs)} started, {events} events settled")
     bar = Table.grid()
     bar.add_row(ProgressBar(total=count, completed=done, width=60))
-    return Group(shown, bar, line)
+    return Group(grid, bar, line)

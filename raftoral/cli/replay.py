@@ -47,23 +47,23 @@ def replay(
 
     if twice and on is not None:
         refuse("--twice is for Python workflows; a `.rwf` text has no order that could differ")
-    found: list[tuple[Path, HistoryView, Divergence | None]] = []
+    results: list[tuple[Path, HistoryView, Divergence | None]] = []
     try:
         registry = None if app is None else load_app(app)
         for path in files:
             view = load(path)
-            found.append((path, view, departure(view, _code(view, registry, on))))
-        elsewhere = _elsewhere(files, app) if twice else ""
+            results.append((path, view, departure(view, _code(view, registry, on))))
+        seed_report = _replay_with_other_seeds(files, app) if twice else ""
     except UsageError as error:
         refuse(str(error))
     if as_json:
-        _print_json(found)
+        _print_json(results)
     else:
-        for path, view, why in found:
-            _print_text(path, view, why)
-        if elsewhere:
-            print(elsewhere.rstrip())
-    raise typer.Exit(1 if elsewhere or any(why for _, _, why in found) else 0)
+        for path, view, divergence in results:
+            _print_text(path, view, divergence)
+        if seed_report:
+            print(seed_report.rstrip())
+    raise typer.Exit(1 if seed_report or any(divergence for _, _, divergence in results) else 0)
 
 
 def _code(view: HistoryView, registry: Any, on: Path | None) -> Code:
@@ -72,27 +72,27 @@ def _code(view: HistoryView, registry: Any, on: Path | None) -> Code:
     return rwf(on, view.name) if on is not None and view.kind != "python" else registry
 
 
-def _elsewhere(files: list[Path], app: str | None) -> str:
+def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
     from raftoral.testing.hash_seeds import replayed_elsewhere
     from raftoral.testing.replay_process import Where
 
     return replayed_elsewhere(files, Where(app=app or ""))
 
 
-def _print_text(path: Path, view: HistoryView, why: Divergence | None) -> None:
+def _print_text(path: Path, view: HistoryView, divergence: Divergence | None) -> None:
     from raftoral.replay.divergence import render
 
-    what = f"{path}: {view.name} version {view.version}, {len(view.events)} events"
-    if why is None:
-        print(f"{what}: fits")
+    label = f"{path}: {view.name} version {view.version}, {len(view.events)} events"
+    if divergence is None:
+        print(f"{label}: fits")
         return
-    print(f"{what}: does not fit")
-    for line in render(why):
+    print(f"{label}: does not fit")
+    for line in render(divergence):
         print(f"  {line}".rstrip())
     print("a changed workflow needs a new version; its old runs stay on theirs", file=sys.stderr)
 
 
-def _print_json(found: list[tuple[Path, HistoryView, Divergence | None]]) -> None:
+def _print_json(results: list[tuple[Path, HistoryView, Divergence | None]]) -> None:
     from raftoral.cli import render
 
     render.json(
@@ -103,13 +103,13 @@ def _print_json(found: list[tuple[Path, HistoryView, Divergence | None]]) -> Non
                 "workflow": view.name,
                 "version": view.version,
                 "events": len(view.events),
-                "fits": why is None,
-                "cause": "" if why is None else why.cause,
-                "words": "" if why is None else why.words,
-                "differences": [] if why is None else list(why.differences),
-                "line": "" if why is None else why.line,
+                "fits": divergence is None,
+                "cause": "" if divergence is None else divergence.cause,
+                "words": "" if divergence is None else divergence.words,
+                "differences": [] if divergence is None else list(divergence.differences),
+                "line": "" if divergence is None else divergence.line,
             }
-            for path, view, why in found
+            for path, view, divergence in results
         ]
     )
 
@@ -135,7 +135,7 @@ def replay_check(
     """
     from raftoral.cli.candidates import candidates_of
     from raftoral.cli.compatibility import shapes
-    from raftoral.cli.deploy import describe
+    from raftoral.cli.deploy import shape_json
 
     *files, folder = paths
     if not files or not Path(folder).is_dir():
@@ -144,21 +144,26 @@ def replay_check(
     names = {each.definition.name for each in candidates}
     if fetch:
         _fetch(node, names, Path(folder))
-    kept = _stored(Path(folder), names)
-    found = []
+    stored = _load_histories(Path(folder), names)
+    results = []
     for each in candidates:
-        own = [(history, 1) for history in kept if history.name == each.definition.name]
-        found.append((str(each.definition), shapes(own, each.code) if each.code else []))
+        histories = [(history, 1) for history in stored if history.name == each.definition.name]
+        results.append((str(each.definition), shapes(histories, each.code) if each.code else []))
     if as_json:
         from raftoral.cli import render
 
-        render.json({name: [describe(shape) for shape in its] for name, its in found})
+        render.json(
+            {
+                name: [shape_json(shape) for shape in results_of_version]
+                for name, results_of_version in results
+            }
+        )
     else:
-        for name, its in found:
-            print(f"{name}: {sum(one.runs for one in its) or 'no'} histories")
-            for shape in its:
+        for name, results_of_version in results:
+            print(f"{name}: {sum(one.runs for one in results_of_version) or 'no'} histories")
+            for shape in results_of_version:
                 print(f"  {shape.line()}")
-    if any(shape.misfit for _, its in found for shape in its):
+    if any(shape.divergence for _, results_of_version in results for shape in results_of_version):
         raise typer.Exit(1)
 
 
@@ -175,7 +180,7 @@ def _fetch(node: str, names: set[str], folder: Path) -> None:
                 print(f"run {view.run_id} saved to {file}")
 
 
-def _stored(folder: Path, names: set[str]) -> list[HistoryView]:
+def _load_histories(folder: Path, names: set[str]) -> list[HistoryView]:
     from raftoral.errors import UsageError
     from raftoral.testing.histories import load
 

@@ -122,11 +122,11 @@ class _Root(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if args and args[0] in _COMMANDS:
-            _check(scan(self, args))
+            _check_usage(scan(self, args))
         return super().parse_args(ctx, args)
 
 
-def _check(line: Line) -> None:
+def _check_usage(line: Line) -> None:
     """Raise `UsageError` if part of the command line would be ignored.
 
     This includes an option with two different values, since the parser keeps only the last.
@@ -164,18 +164,18 @@ def app_for(words: Sequence[str]) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_root)
-    called = words[0] if words else ""
-    if called == "--version":
+    requested = words[0] if words else ""
+    if requested == "--version":
         return app
-    for name, (place, text) in _COMMANDS.items():
-        if called not in _COMMANDS:
+    for name, (location, text) in _COMMANDS.items():
+        if requested not in _COMMANDS:
             app.command(name, help=text)(_stub)
-        elif name == called:
-            found = _found(place)
-            if isinstance(found, typer.Typer):
-                app.add_typer(found, name=name)
+        elif name == requested:
+            command = _import_command(location)
+            if isinstance(command, typer.Typer):
+                app.add_typer(command, name=name)
             else:
-                app.command(name)(found)
+                app.command(name)(command)
     return app
 
 
@@ -183,8 +183,8 @@ def _stub() -> None:
     """Placeholder for a command that is listed but not run."""
 
 
-def _found(place: str) -> Any:
-    module, _, name = place.partition(".")
+def _import_command(location: str) -> Any:
+    module, _, name = location.partition(".")
     return getattr(import_module(f"raftoral.cli.{module}"), name)
 
 

@@ -20,11 +20,11 @@ from raftoral.cli.options import (
     attributes_of,
     client,
     fail,
-    moment,
+    parse_optional_time,
+    print_error,
     read_json,
     refuse,
-    split,
-    tell,
+    split_commas,
 )
 from raftoral.replay.describe import fields_text
 
@@ -103,14 +103,14 @@ def run(
             priority=priority,
         )
         if wait or timeout is not None:
-            _print_end(_waited(http, started.id, timeout), as_json, timeout)
+            _print_result(_wait_for_end(http, started.id, timeout), as_json, timeout)
         elif as_json:
             _json(started.status())
         else:
             print(started.id)
 
 
-def _waited(http: Client, run_id: str, timeout: float | None) -> RunView:
+def _wait_for_end(http: Client, run_id: str, timeout: float | None) -> RunView:
     """Wait until the run ends or the timeout expires, and return its view. Report when it is parked or paused."""
     from raftoral.client.clients import changes
 
@@ -119,14 +119,14 @@ def _waited(http: Client, run_id: str, timeout: float | None) -> RunView:
             if view.ended:
                 return view
             if view.status in ("parked", "paused"):
-                tell(f"run {run_id} is {_standing(view)}")
+                print_error(f"run {run_id} is {_status_line(view)}")
     except KeyboardInterrupt:
-        tell(f"stopped waiting; run {run_id} continues")
+        print_error(f"stopped waiting; run {run_id} continues")
         raise typer.Exit(130) from None
     return http.show(run_id)
 
 
-def _print_end(view: RunView, as_json: bool, timeout: float | None) -> None:
+def _print_result(view: RunView, as_json: bool, timeout: float | None) -> None:
     """Print the result; exit with 1 if the run did not complete."""
     if as_json:
         _json(view)
@@ -138,7 +138,7 @@ def _print_end(view: RunView, as_json: bool, timeout: float | None) -> None:
         fail(f"run {view.id} {word}: {_error_line(view, fields_text(view.error.details))}")
     if not view.ended:
         fail(
-            f"run {view.id} has not ended after {timeout:g} s: {_standing(view)}. "
+            f"run {view.id} has not ended after {timeout:g} s: {_status_line(view)}. "
             f"It continues; `raftoral show {view.id}` shows its status"
         )
 
@@ -151,15 +151,15 @@ def _error_line(view: RunView, fields: str = "") -> str:
     return f"{view.error.name}{message}{fields and f' {fields}'}{where}"
 
 
-def _standing(view: RunView) -> str:
+def _status_line(view: RunView) -> str:
     """Return a short description of the run's status, with the reason or what it waits for."""
-    about = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
+    detail = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
     if view.unconfirmed:
-        about = f"{about or 'as one node knows it'} (may be stale: most nodes do not respond)"
-    return f"{view.status}, {about}" if about else view.status
+        detail = f"{detail or 'as one node knows it'} (may be stale: most nodes do not respond)"
+    return f"{view.status}, {detail}" if detail else view.status
 
 
-def _attempt(view: AttemptView) -> str:
+def _attempt_line(view: AttemptView) -> str:
     """Describe a step's current attempt in one line."""
     from raftoral.replay.text import short
 
@@ -214,9 +214,9 @@ def list_(
     as_json: AsJson = False,
 ) -> None:
     """List runs, newest first."""
-    statuses = sorted(set(split(status or ())))
-    if wrong := [each for each in statuses if each not in STATUSES]:
-        refuse(f"--status is one of {', '.join(STATUSES)}, not {wrong[0]!r:.60}")
+    statuses = sorted(set(split_commas(status or ())))
+    if unknown := [each for each in statuses if each not in STATUSES]:
+        refuse(f"--status is one of {', '.join(STATUSES)}, not {unknown[0]!r:.60}")
     chosen: Any = statuses[0] if len(statuses) == 1 else None
     if len(statuses) > 1:
         either = " or ".join(f'status == "{each}"' for each in statuses)
@@ -228,8 +228,8 @@ def list_(
             limit,
             after,
             version=version,
-            started_after=moment(since, "--since"),
-            started_before=moment(until, "--until"),
+            started_after=parse_optional_time(since, "--since"),
+            started_before=parse_optional_time(until, "--until"),
             attributes=attributes_of(attribute),
             where=where,
         )
@@ -247,7 +247,7 @@ def list_(
                 v.status,
                 str(v.owner or ""),
                 str(v.events),
-                render.moment(v.started_at),
+                render.timestamp(v.started_at),
                 v.reason or v.waiting_for,
             )
             for v in views
@@ -273,17 +273,17 @@ def show(
     if as_json:
         render.json(view)
     else:
-        render.facts([*_outcome(view, children), *_background(view)])
+        render.fields([*_main_fields(view, children), *_detail_fields(view)])
 
 
-def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
+def _main_fields(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
     """Yield the most important fields of a run: its status, the cause, and suggested commands."""
     from raftoral.cli import render
     from raftoral.runtime.explanations import why
 
     yield "run", view.id
     yield "workflow", f"{view.name} version {view.version}"
-    yield "status", _standing(view)
+    yield "status", _status_line(view)
     if view.status == "completed":
         yield "result", render.json_text(view.result)
     if view.error is not None:
@@ -291,21 +291,21 @@ def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
         if view.error.details:
             yield "details", render.json_text(view.error.details)
     yield "why", str(why(view, time.time_ns() // 10**6))
-    yield from (("attempt", _attempt(each)) for each in view.attempts)
+    yield from (("attempt", _attempt_line(each)) for each in view.attempts)
     if children:
         yield "children", "\n".join(children)
     if commands := _next_commands(view):
         yield "next", "\n".join(commands)
 
 
-def _background(view: RunView) -> Iterator[tuple[str, str]]:
+def _detail_fields(view: RunView) -> Iterator[tuple[str, str]]:
     """Yield the remaining fields of a run: timestamps, checkpoints, owners, operator actions and tracebacks."""
     from raftoral.cli import render
 
-    yield "started", render.moment(view.started_at)
+    yield "started", render.timestamp(view.started_at)
     if view.ended_at is not None:
-        took = (view.ended_at - view.started_at) / 1000
-        yield "ended", f"{render.moment(view.ended_at)} after {took:.3f} s"
+        elapsed = (view.ended_at - view.started_at) / 1000
+        yield "ended", f"{render.timestamp(view.ended_at)} after {elapsed:.3f} s"
     if view.parent:
         yield "started by", view.parent
     if view.generation:
@@ -320,7 +320,7 @@ def _background(view: RunView) -> Iterator[tuple[str, str]]:
             "owners",
             ", ".join(f"node {o.node} from event {o.position}" for o in view.owners if o.node),
         )
-    yield from (("action", f"{a.what} by {a.by}, {render.moment(a.at)}") for a in view.actions)
+    yield from (("action", f"{a.what} by {a.by}, {render.timestamp(a.at)}") for a in view.actions)
     yield from (("set aside", each) for each in view.set_aside)
     if view.error is not None and view.error.traceback:
         yield "traceback", view.error.traceback
@@ -338,12 +338,12 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
     try:
         view = http.history(run_id)
         ends: list[Any] = [decode(data) for data in view.events if is_kind(data, ChildEnded)]
-        asked = [*requests(view)]
+        children = [*requests(view)]
     except RaftoralError:
         return  # The history has expired, or this token may not read it.
-    fine = {each.path: each.ok for each in ends}
-    asked.sort(key=lambda each: (False, None, True).index(fine.get(each.path)))
-    for each in asked[:CHILDREN_SHOWN]:
+    succeeded = {each.path: each.ok for each in ends}
+    children.sort(key=lambda each: (False, None, True).index(succeeded.get(each.path)))
+    for each in children[:CHILDREN_SHOWN]:
         try:
             child = http.show(each.id)
         except RaftoralError as error:
@@ -353,8 +353,8 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
         yield f"{child.id}  {child.name}@{child.version}  {child.status}  {reason}"
         if depth > 1 and child.status != "completed":
             yield from (f"  {line}" for line in _children(http, child.id, depth - 1))
-    if len(asked) > CHILDREN_SHOWN:
-        yield f"and {len(asked) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
+    if len(children) > CHILDREN_SHOWN:
+        yield f"and {len(children) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
 
 
 def _next_commands(view: RunView) -> list[str]:
@@ -377,7 +377,7 @@ def _next_commands(view: RunView) -> list[str]:
     return []
 
 
-def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
+def _child_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
     """Return the history of a child, or None, with a warning, if it has not started or has expired."""
     from raftoral.client.clients import history_json, history_of
     from raftoral.errors import ResultExpired, UnknownRun
@@ -385,7 +385,7 @@ def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | No
     try:
         return history_of(history_json(http, run_id, local=local, generation=None))
     except (UnknownRun, ResultExpired) as error:
-        tell(f"the export lacks the child {run_id}: {error}")
+        print_error(f"the export lacks the child {run_id}: {error}")
         return None
 
 
@@ -432,7 +432,7 @@ def history(
         if export is not None:
             from raftoral.runtime.history.rhx import with_children
 
-            view = with_children(view, lambda child: _kept_history(http, child, local=local))
+            view = with_children(view, lambda child: _child_history(http, child, local=local))
     if as_json and export is None:
         render.json(body)
         return
@@ -443,18 +443,18 @@ def history(
             export.write_bytes(write_rhx(view))
         except OSError as error:
             fail(f"cannot write {export}: {error.strerror}")
-        below = len(getattr(view, "below", ()))
-        also = f", with the histories of {below:,} runs below it" * bool(below)
-        print(f"{len(view.events)} events of run {view.run_id} written to {export}{also}")
+        descendants = len(getattr(view, "below", ()))
+        suffix = f", with the histories of {descendants:,} runs below it" * bool(descendants)
+        print(f"{len(view.events)} events of run {view.run_id} written to {export}{suffix}")
         return
     render.table(
         ("#", "time", "event"),
-        [(str(e["position"]), render.moment(e["at"]), e["text"]) for e in body["events"]],
+        [(str(e["position"]), render.timestamp(e["at"]), e["text"]) for e in body["events"]],
     )
     number = body["events"][0]["fields"]["generation"]
-    which = f"generation {number}, " if number else ""
+    prefix = f"generation {number}, " if number else ""
     print(
-        f"{view.name} version {view.version}, {which}{len(view.events)} events, copy of node "
+        f"{view.name} version {view.version}, {prefix}{len(view.events)} events, copy of node "
         f"{view.node}, sha256 {view.sha256}"
     )
 
@@ -476,7 +476,7 @@ def _follow(node: str, run_id: str, as_json: bool) -> None:
                     generation = step["generation"]
                     print(f"-- generation {generation}")
                 print(
-                    f"{step['position']:>5}  {render.moment(step['at'])}  {step['text']}",
+                    f"{step['position']:>5}  {render.timestamp(step['at'])}  {step['text']}",
                     flush=True,
                 )
         except KeyboardInterrupt:

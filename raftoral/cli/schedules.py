@@ -15,12 +15,12 @@ from raftoral.cli.options import (
     Request,
     Url,
     client,
-    done,
-    leaves_to_subcommand,
-    moment,
-    needed_moment,
+    has_subcommand,
+    parse_optional_time,
+    parse_time,
     read_json,
     refuse,
+    report_success,
 )
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ app = typer.Typer(help="List the schedules, or change them.")
 @app.callback(invoke_without_command=True)
 def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List the schedules, or change them."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     with client(node) as http:
         views = http.schedules()
@@ -64,8 +64,8 @@ def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson =
                 _workflow(view),
                 view.spec.when,
                 view.spec.zone,
-                "paused" if view.paused else _moment(view.next_at),
-                _moment(view.last_at),
+                "paused" if view.paused else _timestamp(view.next_at),
+                _timestamp(view.last_at),
                 str(view.fired),
                 str(view.left_out or ""),
                 view.current,
@@ -143,14 +143,14 @@ def put(
             zone=zone,
             version=version,
             overlap=chosen,
-            start=moment(start, "--start"),
-            end=moment(end, "--end"),
+            start=parse_optional_time(start, "--start"),
+            end=parse_optional_time(end, "--end"),
             catch_up=catch_up,
         )
     if view.warning:
         print(f"warning: {view.warning}", file=sys.stderr)
-    next_at = f"fires next at {_moment(view.next_at)}" if view.next_at else "never fires"
-    done(f"schedule {view.id} {next_at}", as_json, view)
+    next_at = f"fires next at {_timestamp(view.next_at)}" if view.next_at else "never fires"
+    report_success(f"schedule {view.id} {next_at}", as_json, view)
 
 
 @app.command()
@@ -169,12 +169,12 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
         ("workflow", _workflow(view)),
         ("input", render.json_text(spec.input)),
         ("when", f"{spec.when} ({spec.zone}), overlap {spec.overlap}"),
-        ("next", f"paused: {view.reason}" if view.paused else _moment(view.next_at) or "never"),
+        ("next", f"paused: {view.reason}" if view.paused else _timestamp(view.next_at) or "never"),
         ("fired", f"{view.fired} times, {view.left_out} left out"),
     ]
     for label, at in (("last", view.last_at), ("from", spec.start_at), ("to", spec.end_at)):
         if at:
-            lines.append((label, _moment(at)))
+            lines.append((label, _timestamp(at)))
     if spec.catch_up_ms:
         lines.append(("catch up", f"{spec.catch_up_ms / 1000:g} s"))
     if view.current:
@@ -182,10 +182,10 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     if view.missed:
         lines.append(("missed", f"{view.missed} times, whose runs start one after the other"))
     if view.waiting_at:
-        lines.append(("waiting", f"the run of {_moment(view.waiting_at)}"))
+        lines.append(("waiting", f"the run of {_timestamp(view.waiting_at)}"))
     if view.warning:
         lines.append(("warning", view.warning))
-    render.facts(lines)
+    render.fields(lines)
 
 
 @app.command()
@@ -199,7 +199,7 @@ def pause(
     """Pause a schedule: it starts no runs."""
     with client(node) as http:
         http.pause_schedule(schedule, reason=reason, request=request)
-    done(f"schedule {schedule} is paused", as_json)
+    report_success(f"schedule {schedule} is paused", as_json)
 
 
 @app.command()
@@ -209,7 +209,7 @@ def resume(
     """Resume a paused schedule. Runs missed during the pause are not started."""
     with client(node) as http:
         http.resume_schedule(schedule, request=request)
-    done(f"schedule {schedule} is active again", as_json)
+    report_success(f"schedule {schedule} is active again", as_json)
 
 
 @app.command()
@@ -217,7 +217,7 @@ def drop(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     """Delete a schedule. Its runs continue."""
     with client(node) as http:
         http.drop_schedule(schedule)
-    done(f"schedule {schedule} is deleted", as_json)
+    report_success(f"schedule {schedule} is deleted", as_json)
 
 
 @app.command()
@@ -228,7 +228,7 @@ def trigger(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> N
     """
     with client(node) as http:
         run_id = http.trigger_schedule(schedule)
-    done(run_id, as_json, {"runs": [run_id]})
+    report_success(run_id, as_json, {"runs": [run_id]})
 
 
 @app.command()
@@ -243,18 +243,18 @@ def backfill(
 
     Prints their ids. Runs that already exist are not started again.
     """
-    first, last = needed_moment(start, "--from"), needed_moment(end, "--to")
+    first, last = parse_time(start, "--from"), parse_time(end, "--to")
     with client(node) as http:
         run_ids = http.backfill_schedule(schedule, first, last)
     if run_ids or as_json:
-        done("\n".join(run_ids), as_json, {"runs": run_ids})
+        report_success("\n".join(run_ids), as_json, {"runs": run_ids})
 
 
 def _workflow(view: ScheduleView) -> str:
     return f"{view.spec.name} v{view.spec.version}" if view.spec.version else view.spec.name
 
 
-def _moment(millis: int) -> str:
+def _timestamp(millis: int) -> str:
     from raftoral.cli import render
 
-    return render.moment(millis) if millis else ""
+    return render.timestamp(millis) if millis else ""

@@ -12,11 +12,11 @@ from raftoral.cli.options import (
     RunIdArgument,
     Url,
     client,
-    done,
     fail,
     read_json,
     read_text,
     refuse,
+    report_success,
 )
 
 Payload = Annotated[
@@ -43,7 +43,7 @@ def signal(
     with client(node) as http:
         http.signal(run_id, name, value, id=signal_id)
     if as_json:
-        done("", as_json)
+        report_success("", as_json)
 
 
 def update(
@@ -68,10 +68,10 @@ def update(
     value = read_json(payload, "--payload")
     with client(node) as http:
         try:
-            answer = http.update(run_id, name, value, id=update_id, timeout=timeout)
+            result = http.update(run_id, name, value, id=update_id, timeout=timeout)
         except TimeoutError as error:
             fail(str(error))
-    render.json(answer)
+    render.json(result)
 
 
 def query(
@@ -110,7 +110,7 @@ def complete(
     value = read_json(payload, "--payload")
     with client(node) as http:
         http.complete_callback(_token(token), value)
-    done("the step is completed", as_json)
+    report_success("the step is completed", as_json)
 
 
 def fail_(
@@ -127,21 +127,21 @@ def fail_(
     as_json: AsJson = False,
 ) -> None:
     """Fail a callback, by its token."""
-    more = read_json(details, "--details")
-    if not isinstance(more, dict):
+    fields = read_json(details, "--details")
+    if not isinstance(fields, dict):
         refuse('--details is a JSON object such as {"code": 51}')
     from raftoral.errors import WorkflowFailed
 
     with client(node) as http:
-        http.fail_callback(_token(token), WorkflowFailed(name, message, more))
-    done("the step has failed", as_json)
+        http.fail_callback(_token(token), WorkflowFailed(name, message, fields))
+    report_success("the step has failed", as_json)
 
 
 def beat(token: Token, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Send a heartbeat for a callback, by its token."""
     with client(node) as http:
         http.beat_callback(_token(token))
-    done("the heartbeat is recorded", as_json)
+    report_success("the heartbeat is recorded", as_json)
 
 
 def _token(text: str) -> str:

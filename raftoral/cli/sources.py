@@ -37,35 +37,37 @@ def sources(paths: Sequence[str]) -> list[Source]:
     """
     # These commands are short-lived, and garbage collection would take a tenth of their time.
     gc.disable()
-    found: dict[str, Source] = {}
+    by_name: dict[str, Source] = {}
     for path in paths:
         for name, data in _files(path):
-            if name not in found:
-                found[name] = source_of(name, data)
+            if name not in by_name:
+                by_name[name] = source_of(name, data)
     cache.keep_tables()
-    return list(found.values())
+    return list(by_name.values())
 
 
 def _files(path: str) -> Iterator[tuple[str, bytes]]:
     if path == STDIN:
         yield "<stdin>", sys.stdin.buffer.read(BYTES_MAX)
         return
-    place = Path(path)
+    location = Path(path)
     try:
-        if not place.is_dir():
-            yield path, read_file(place)
+        if not location.is_dir():
+            yield path, read_file(location)
             return
-        inside = [one for one in sorted(place.rglob("*.rwf")) if not _left_out(one, place)]
-        if not inside:
+        files = [
+            file for file in sorted(location.rglob("*.rwf")) if not _is_skipped(file, location)
+        ]
+        if not files:
             refuse(f"there is no .rwf file in {path}")
-        for one in inside:
-            yield str(one), read_file(one)
+        for file in files:
+            yield str(file), read_file(file)
     except OSError as error:
         hint = "; try `-` and give it as standard input" if error.errno == errno.EINVAL else ""
         refuse(f"cannot read {error.filename or path}: {error.strerror}{hint}")
 
 
-def _left_out(path: Path, folder: Path) -> bool:
+def _is_skipped(path: Path, folder: Path) -> bool:
     hidden = any(part.startswith(".") for part in path.relative_to(folder).parts)
     return hidden or path.is_dir()
 
@@ -91,14 +93,14 @@ def rewrite(path: Path, text: str) -> None:
     target = path.resolve()
     try:
         mode = target.stat().st_mode
-        handle, made = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}-")
+        handle, temporary = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}-")
         try:
             with os.fdopen(handle, "w", encoding="utf-8", newline="\n") as file:
                 file.write(text)
-            Path(made).chmod(mode)
-            Path(made).replace(target)
+            Path(temporary).chmod(mode)
+            Path(temporary).replace(target)
         except OSError:
-            Path(made).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
             raise
     except OSError as error:
         fail(f"cannot write {path}: {error.strerror}")

@@ -37,7 +37,7 @@ _ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("
 """Option aliases for compatibility with the original Raftoral."""
 
 
-def _with_project(found: list[Found]) -> list[Found]:
+def _apply_project_settings(found: list[Found]) -> list[Found]:
     given = project.get() or {}
     return [
         Found(each.setting, _plain(given[each.setting.name]), "the project")
@@ -57,10 +57,10 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     ``command`` receives the resolved settings as its first argument, followed by its own options.
     """
 
-    def called(**given: Any) -> None:
+    def wrapper(**given: Any) -> None:
         own = {name: given.pop(name) for name in parameters if name != "found"}
         try:
-            found = _with_project(find(given, os.environ))
+            found = _apply_project_settings(find(given, os.environ))
         except UsageError as error:
             refuse(str(error))
         command(found, **own)
@@ -74,16 +74,16 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
         *((each.name, _option(each), None) for each in SETTINGS),
         (FILE, Annotated[str | None, file], None),
     ]
-    called.__signature__ = Signature(  # type: ignore[attr-defined]  # typer reads it
+    wrapper.__signature__ = Signature(  # type: ignore[attr-defined]  # typer reads it
         [
             Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=kind)
             for name, kind, default in options
             if name != "found"
         ]
     )
-    called.__annotations__ = {}
-    called.__doc__ = command.__doc__
-    return called
+    wrapper.__annotations__ = {}
+    wrapper.__doc__ = command.__doc__
+    return wrapper
 
 
 def _option(setting: Setting) -> Any:

@@ -41,7 +41,7 @@ class Faults(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Harder:
+class Injection:
     """Whether to repeat each test with crashes and with faults, and whether to record coverage."""
 
     crashes: bool
@@ -50,16 +50,16 @@ class Harder:
 
 
 @dataclass(frozen=True, slots=True)
-class Tried:
+class CaseResult:
     """The result of one test, including its repetitions.
 
-    ``wrong`` holds (location, observed behaviour) for each failed expectation. ``crashes`` and ``faults`` count
+    ``failures`` holds (location, observed behaviour) for each failed expectation. ``crashes`` and ``faults`` count
     the repetitions with an injected crash or fault.
     """
 
     title: str
     place: str
-    wrong: tuple[tuple[str, str], ...]
+    failures: tuple[tuple[str, str], ...]
     crashes: int = 0
     faults: int = 0
     debug: str = ""
@@ -67,12 +67,12 @@ class Tried:
 
 
 @dataclass(frozen=True, slots=True)
-class Tested:
-    """The results of one file's tests, or its diagnostics (``broken``) if it does not compile."""
+class FileResult:
+    """The results of one file's tests, or its diagnostics (``errors``) if it does not compile."""
 
     path: str
-    tried: tuple[Tried, ...]
-    broken: str = ""
+    cases: tuple[CaseResult, ...]
+    errors: str = ""
     covered: tuple[Covered, ...] = ()
 
 
@@ -109,37 +109,37 @@ def run_tests(
     loops, catch, parallel, race, await with else, and require). Exit code 0: all tests pass; 1: a test fails, or
     a file has errors.
     """
-    harder = Harder(crashes=crash is not None, faults=faults is not None, coverage=coverage)
-    found = (_tested(source, harder) for source in sources(paths or ["."]))
+    injection = Injection(crashes=crash is not None, faults=faults is not None, coverage=coverage)
+    results = (_test_file(source, injection) for source in sources(paths or ["."]))
     match output:
         case Format.TEXT:
-            done = _print_text(found)
+            files = _print_text(results)
         case Format.TAP:
             from raftoral.cli.test_reports import tap
 
-            done = list(found)
-            print(tap(done), end="")
+            files = list(results)
+            print(tap(files), end="")
         case Format.JUNIT:
             from raftoral.cli.test_reports import junit
 
-            done = list(found)
-            print(junit(done))
-    failed = any(one.broken or any(each.wrong for each in one.tried) for one in done)
+            files = list(results)
+            print(junit(files))
+    failed = any(file.errors or any(each.failures for each in file.cases) for file in files)
     raise typer.Exit(1 if failed else 0)
 
 
 # ------------------------------------------------------------------ running
-def tested(compiled: Compiled) -> Iterator[str]:
+def failure_messages(compiled: Compiled) -> Iterator[str]:
     """Run the tests of a compiled file once, and yield a message for each failure."""
     from raftoral.testing import run_trial
 
     for trial in compiled.trials:
         verdict = run_trial(trial, compiled)
-        for span, seen in verdict.wrong:
-            yield f"test {trial.title!r} fails at {_quoted(compiled.source, span)}\n{seen}"
+        for span, actual in verdict.wrong:
+            yield f"test {trial.title!r} fails at {_location(compiled.source, span)}\n{actual}"
 
 
-def _tested(source: Source, harder: Harder) -> Tested:
+def _test_file(source: Source, injection: Injection) -> FileResult:
     from raftoral.lang.compile import compile_source
     from raftoral.lang.render import render_all
     from raftoral.registry.files import beside
@@ -147,103 +147,103 @@ def _tested(source: Source, harder: Harder) -> Tested:
 
     compiled = compile_source(source, beside(Path(source.path)))
     if compiled.has_errors:
-        return Tested(source.path, (), render_all(compiled.diagnostics, compiled.source))
-    coverage = Coverage(compiled) if harder.coverage else None
+        return FileResult(source.path, (), render_all(compiled.diagnostics, compiled.source))
+    coverage = Coverage(compiled) if injection.coverage else None
     verdicts = (run_trial(trial, compiled, coverage=coverage) for trial in compiled.trials)
-    tried = tuple(_tried(one, compiled, harder, coverage) for one in verdicts)
+    cases = tuple(_test_case(one, compiled, injection, coverage) for one in verdicts)
     covered = () if coverage is None else tuple(coverage.covered())
-    return Tested(source.path, tried, covered=covered)
+    return FileResult(source.path, cases, covered=covered)
 
 
-def _tried(
-    verdict: Verdict, compiled: Compiled, harder: Harder, coverage: Coverage | None
-) -> Tried:
+def _test_case(
+    verdict: Verdict, compiled: Compiled, injection: Injection, coverage: Coverage | None
+) -> CaseResult:
     from raftoral.cli import render
     from raftoral.lang.render import harmless
     from raftoral.testing import crash_trial, fault_trial
     from raftoral.testing.failed import keep
 
     trial = verdict.trial
-    wrong = [(_quoted(compiled.source, span), seen) for span, seen in verdict.wrong]
-    place = _quoted(compiled.source, trial.span)
-    if wrong:  # repetitions with crashes or faults would only report the same failure
+    failures = [(_location(compiled.source, span), actual) for span, actual in verdict.wrong]
+    place = _location(compiled.source, trial.span)
+    if failures:  # repetitions with crashes or faults would only report the same failure
         debug = (
             keep(trial.title, verdict.exported, compiled.source.path) if verdict.exported else ""
         )
-        return Tried(trial.title, place, tuple(wrong), debug=debug)
+        return CaseResult(trial.title, place, tuple(failures), debug=debug)
     crashes, faults = [], []
-    if harder.crashes:
+    if injection.crashes:
         runs = crash_trial(trial, compiled, verdict)
-        crashes = list(render.followed(runs, harmless(trial.title), len(verdict.settled)))
-    if harder.faults:
+        crashes = list(render.with_progress(runs, harmless(trial.title), len(verdict.settled)))
+    if injection.faults:
         runs = fault_trial(trial, compiled, verdict, coverage)
-        faults = list(render.followed(runs, harmless(trial.title), None))
-    wrong = [(place, told) for told in (*crashes, *faults) if told]
-    return Tried(trial.title, place, tuple(wrong), len(crashes), len(faults))
+        faults = list(render.with_progress(runs, harmless(trial.title), None))
+    failures = [(place, failure) for failure in (*crashes, *faults) if failure]
+    return CaseResult(trial.title, place, tuple(failures), len(crashes), len(faults))
 
 
-def _quoted(source: Source, span: Span) -> str:
+def _location(source: Source, span: Span) -> str:
     """Format a location as `file:line:column: source line`."""
     line, column = source.place(span.start)
     return f"{source.path}:{line}:{column}: {source.line(line).strip()}"
 
 
 # ------------------------------------------------------------------ output
-def _print_text(found: Iterator[Tested]) -> list[Tested]:
+def _print_text(results: Iterator[FileResult]) -> list[FileResult]:
     """Print each file's results as soon as they are available, and return them all."""
     from raftoral.cli import render
     from raftoral.cli.test_reports import coverage_line
     from raftoral.lang.render import harmless
 
-    done = []
-    for one in found:
-        done.append(one)
-        if one.broken:
-            print(f"{one.path}: not run, it has errors")
-            render.reports(one.broken)
+    files = []
+    for file in results:
+        files.append(file)
+        if file.errors:
+            print(f"{file.path}: not run, it has errors")
+            render.diagnostics(file.errors)
             continue
-        print(one.path if one.tried else f"{one.path}: no tests")
-        for each in one.tried:
+        print(file.path if file.cases else f"{file.path}: no tests")
+        for each in file.cases:
             for line in _lines(each):
                 print(harmless(line))
-        for covered in one.covered:
+        for covered in file.covered:
             print(f"  {coverage_line(covered)}")
-    print(summary(done), file=sys.stderr)
-    return done
+    print(summary(files), file=sys.stderr)
+    return files
 
 
-def _lines(tried: Tried) -> Iterator[str]:
-    runs = [(tried.crashes, "crash"), (tried.faults, "fault")]
-    told = ", ".join(_counted(count, what) for count, what in runs if count)
-    again = f" ({told})" if told else ""
-    yield f"  {'FAILED' if tried.wrong else 'ok    '}  {tried.title}{again}"
-    for place, seen in tried.wrong:
+def _lines(case: CaseResult) -> Iterator[str]:
+    runs = [(case.crashes, "crash"), (case.faults, "fault")]
+    counts = ", ".join(_plural(count, noun) for count, noun in runs if count)
+    suffix = f" ({counts})" if counts else ""
+    yield f"  {'FAILED' if case.failures else 'ok    '}  {case.title}{suffix}"
+    for place, actual in case.failures:
         yield f"          {place}"
-        yield from (f"            {line}".rstrip() for line in seen.splitlines())
-    if tried.debug:
-        yield f"          step through it: {tried.debug}"
+        yield from (f"            {line}".rstrip() for line in actual.splitlines())
+    if case.debug:
+        yield f"          step through it: {case.debug}"
 
 
-def summary(done: Sequence[Tested]) -> str:
+def summary(files: Sequence[FileResult]) -> str:
     """Return how many tests passed and failed, and how many runs had a crash or a fault."""
-    tried = [each for one in done for each in one.tried]
-    failed = sum(1 for each in tried if each.wrong)
-    words = [f"{_counted(len(tried) - failed, 'test')} passed"]
+    cases = [each for file in files for each in file.cases]
+    failed = sum(1 for each in cases if each.failures)
+    words = [f"{_plural(len(cases) - failed, 'test')} passed"]
     if failed:
         words.append(f"{failed} failed")
-    broken = sum(1 for one in done if one.broken)
+    broken = sum(1 for file in files if file.errors)
     if broken:
-        words.append(f"{_counted(broken, 'file')} with errors")
-    crashes = sum(each.crashes for each in tried)
+        words.append(f"{_plural(broken, 'file')} with errors")
+    crashes = sum(each.crashes for each in cases)
     if crashes:
-        words.append(f"{_counted(crashes, 'run')} with a crash")
-    faults = sum(each.faults for each in tried)
+        words.append(f"{_plural(crashes, 'run')} with a crash")
+    faults = sum(each.faults for each in cases)
     if faults:
-        words.append(f"{_counted(faults, 'run')} with a fault")
-    return f"{_counted(len(done), 'file')}: {', '.join(words)}"
+        words.append(f"{_plural(faults, 'run')} with a fault")
+    return f"{_plural(len(files), 'file')}: {', '.join(words)}"
 
 
-def _counted(count: int, what: str) -> str:
+def _plural(count: int, noun: str) -> str:
     if count == 1:
-        return f"1 {what}"
-    return f"{count} {what}es" if what.endswith("sh") else f"{count} {what}s"
+        return f"1 {noun}"
+    return f"{count} {noun}es" if noun.endswith("sh") else f"{count} {noun}s"

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, leaves_to_subcommand, tell
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, has_subcommand, print_error
 
 app = typer.Typer(help="List, create or revoke API tokens.")
 
@@ -14,16 +14,18 @@ app = typer.Typer(help="List, create or revoke API tokens.")
 @app.callback(invoke_without_command=True)
 def tokens(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List the tokens, without their secrets."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     from raftoral.cli import render
 
     with client(node) as http:
-        found = http.tokens()
+        views = http.tokens()
     if as_json:
-        render.json(found)
+        render.json(views)
         return
-    rows = [(t.id, t.name, ",".join(t.scopes), t.state, render.moment(t.expires_at)) for t in found]
+    rows = [
+        (t.id, t.name, ",".join(t.scopes), t.state, render.timestamp(t.expires_at)) for t in views
+    ]
     render.table(("id", "name", "scopes", "state", "expires"), rows)
 
 
@@ -54,15 +56,15 @@ def revoke(
 ) -> None:
     """Revoke a token. Exit code 5: some nodes have not confirmed the revocation yet."""
     with client(node) as http:
-        report("the token", http.revoke_token(token))
+        report_revocation("the token", http.revoke_token(token))
 
 
-def report(what: str, unconfirmed: list[int]) -> None:
+def report_revocation(subject: str, unconfirmed: list[int]) -> None:
     """Report a revocation. If any nodes have not confirmed it, list them and exit with 5."""
-    print(f"{what} is revoked")
+    print(f"{subject} is revoked")
     if unconfirmed:
         nodes = ", ".join(map(str, unconfirmed))
-        tell(
+        print_error(
             f"these nodes have not confirmed it: {nodes}. Their API may accept it for up to five minutes"
         )
         raise typer.Exit(5)

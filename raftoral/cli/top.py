@@ -29,15 +29,15 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
     """
     with client(node) as http:
-        found = http.attention()
+        report = http.attention()
     if as_json:
-        render.json(found)
+        render.json(report)
         return
-    title, columns, rows = _causes(found, len(found.causes))
+    title, columns, rows = _causes(report, len(report.causes))
     print(title)
     if rows:
         render.table(columns, rows)
-    for view in found.rollbacks:
+    for view in report.rollbacks:
         print(f"{rollback_line(view)}. See `raftoral versions compare {view.name}`")
 
 
@@ -84,7 +84,7 @@ def _screen(http: Client, where: str) -> list[Table]:
     ]
 
 
-def _causes(found: AttentionView, most: int) -> Table:
+def _causes(report: AttentionView, limit: int) -> Table:
     rows: list[tuple[str, ...]] = [
         (
             f"{c.runs:,}",
@@ -93,9 +93,9 @@ def _causes(found: AttentionView, most: int) -> Table:
             took(_now() - c.since),
             cause_line(c),
         )
-        for c in found.causes[:most]
+        for c in report.causes[:limit]
     ]
-    return headline(found), ("runs", "workflow", "first", "since", "cause"), rows
+    return headline(report), ("runs", "workflow", "first", "since", "cause"), rows
 
 
 def _now() -> int:

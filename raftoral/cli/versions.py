@@ -12,13 +12,13 @@ import typer
 from raftoral.cli.canary import MaxFailed, MinRuns, Share, compare, name_and_version
 from raftoral.cli.options import (
     DEFAULT_URL,
+    AllowChangedCompensations,
     AsJson,
-    OtherUndo,
     Sign,
     Url,
     Where,
     client,
-    leaves_to_subcommand,
+    has_subcommand,
     refuse,
     signature_of,
 )
@@ -45,7 +45,7 @@ def versions(
     as_json: AsJson = False,
 ) -> None:
     """List the versions of all workflows, and their shares of new runs."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     with client(node) as http:
         views = [each for each in http.definitions() if name in (None, each.name)]
@@ -64,7 +64,7 @@ def versions(
                 view.kind,
                 view.state,
                 _share(view),
-                render.moment(view.at) if view.at else "",
+                render.timestamp(view.at) if view.at else "",
                 view.by,
                 f"rolled back: {view.rollback}" if view.rollback else view.note,
                 view.meaning_hash[:12],
@@ -114,12 +114,12 @@ def export(
     if file.suffix != SUFFIX:
         refuse(f"the name of a bundle ends with {SUFFIX}, unlike {file}")
     with client(node) as http:
-        found = [http.definition(*name_and_version(each)) for each in versions]
+        definitions = [http.definition(*name_and_version(each)) for each in versions]
     try:
-        file.write_bytes(Bundle(found, signature_of(sign, found)).encode())
+        file.write_bytes(Bundle(definitions, signature_of(sign, definitions)).encode())
     except OSError as error:
         refuse(f"cannot write {file}: {error.strerror}")
-    print(f"{', '.join(map(str, found))} written to {file}{', signed' * (sign is not None)}")
+    print(f"{', '.join(map(str, definitions))} written to {file}{', signed' * (sign is not None)}")
 
 
 @app.command()
@@ -162,10 +162,10 @@ def activate(
         )  # fmt: skip
         share = "new runs take it" if percent == 100 else f"{percent} % of the new runs take it"
         print(f"{version} is active; {share}")
-        _not_reached(http, name)
+        _print_unaffected(http, name)
 
 
-def _not_reached(http: Client, name: str) -> None:
+def _print_unaffected(http: Client, name: str) -> None:
     """Print what a change of version does not affect: live runs of retired versions, pinned callers and schedules."""
     from raftoral.cli.compatibility import LIVE
     from raftoral.runtime.canary_views import pinned_callers
@@ -197,10 +197,10 @@ app.command()(compare)
 @app.command()
 def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """Start no new runs on a version; its live runs continue."""
-    _set(node, version, "retiring", note)
+    _set_state(node, version, "retiring", note)
     print(f"{version} takes no new runs")
     with client(node) as http:
-        _not_reached(http, name_and_version(version)[0])
+        _print_unaffected(http, name_and_version(version)[0])
 
 
 @app.command()
@@ -209,7 +209,7 @@ def remove(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
 
     A run needs its version for as long as its history is retained.
     """
-    _set(node, version, "removed", note)
+    _set_state(node, version, "removed", note)
     print(f"{version} is removed; no other code can get its number")
 
 
@@ -221,7 +221,7 @@ def migrate(
         list[str] | None, typer.Option("--run", metavar="ID", help="Only this run; repeatable.")
     ] = None,
     where: Where = "",
-    other_undo: OtherUndo = False,
+    other_undo: AllowChangedCompensations = False,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Migrate live runs to a compatible version.
@@ -238,7 +238,7 @@ def migrate(
     moved, stayed = 0, 0
     with client(node) as http:
         ids = run or [each.id for each in all_runs(http, LIVE, name=name, version=old, where=where)]
-        for each in render.followed(ids, f"moving the runs of {name}", len(ids)):
+        for each in render.with_progress(ids, f"moving the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)
                 moved += 1
@@ -252,7 +252,7 @@ def migrate(
         raise typer.Exit(1)
 
 
-def _set(node: str, version: str, state: str, note: str) -> None:
+def _set_state(node: str, version: str, state: str, note: str) -> None:
     name, number = name_and_version(version)
     by = os.environ.get("USER", "")
     with client(node) as http:

@@ -73,7 +73,7 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
     return action._replace(fields=_REASON, once="request")
 
 
-def first_aid(run: RunView) -> Action | None:
+def recovery_action(run: RunView) -> Action | None:
     """Return the action that continues a stopped run (retry or resume), or None."""
     if run.ended and run.status != "completed":
         return _verb(run.id, "retry", "act", f"It {_RETRY}")._replace(
@@ -119,37 +119,39 @@ def fork(run: RunView) -> Action:
     )
 
 
-def mail(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str], Action]:
+def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str], Action]:
     """Return a form for each signal and update that a live run accepts, keyed by (kind, name)."""
-    found = {}
+    forms = {}
     for kind in () if run.ended else ("signal", "update"):
-        waited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
-        for name, schema in (waited | schemas.get(f"{kind}s", {})).items():
+        awaited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
+        for name, schema in (awaited | schemas.get(f"{kind}s", {})).items():
             effect = f"The run gets the {kind} {name}, once. You cannot take it back."
             action = _verb(run.id, kind, "act", effect, name, "--payload", "JSON")
             fields = _fields(schema, schemas.get("components", {}))
-            found[kind, name] = action._replace(
+            forms[kind, name] = action._replace(
                 label=f"Send {name}",
                 path=f"{action.path}s/{segment(name)}",
                 body={} if any(each.name == "payload" for each in fields) else {"payload": {}},
                 fields=fields,
                 once="id",
             )
-    return found
+    return forms
 
 
 def _fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
-    def plain(one: dict[str, Any]) -> Any:
+    def resolve(one: dict[str, Any]) -> Any:
         kinds = [each for each in one.get("anyOf", ()) if each.get("type") != "null"]
         one = kinds[0] if len(kinds) == 1 else one
         return components.get(one.get("$ref", "").rpartition("/")[2], one)
 
-    whole = plain(schema)
-    if "properties" not in whole:
-        return (_field("payload", "value", whole, required=whole.get("type", "null") != "null"),)
+    resolved = resolve(schema)
+    if "properties" not in resolved:
+        return (
+            _field("payload", "value", resolved, required=resolved.get("type", "null") != "null"),
+        )
     return tuple(
-        _field(f"payload.{name}", name, plain(one), required=name in whole.get("required", ()))
-        for name, one in whole["properties"].items()
+        _field(f"payload.{name}", name, resolve(one), required=name in resolved.get("required", ()))
+        for name, one in resolved["properties"].items()
     )
 
 

@@ -24,7 +24,7 @@ PAGE: Final = 50
 NEW_MAX: Final = 10
 LIVE: Final = ("running", "paused", "parked")
 
-Names: TypeAlias = "dict[str, Any]"
+Variables: TypeAlias = "dict[str, Any]"
 Query: TypeAlias = "Mapping[str, str]"
 
 
@@ -32,19 +32,24 @@ class Read(Protocol):
     """Calls a method of `Node`, and returns the result redacted for the page's viewer."""
 
     async def __call__(
-        self, method: str, *args: Any, keep_s: float = 0, of: object = None, **kwargs: Any
+        self,
+        method: str,
+        *args: Any,
+        max_age_s: float = 0,
+        cache_key: object = None,
+        **kwargs: Any,
     ) -> Any:
-        """Call ``method``. A cached result is reused if it is at most ``keep_s`` old and has the same ``of``."""
+        """Call ``method``. A cached result with the same ``cache_key`` is reused for up to ``max_age_s``."""
 
 
-async def runs(read: Read, _name: str, query: Query) -> Names:
+async def runs(read: Read, _name: str, query: Query) -> Variables:
     """Load the runs that need attention, and one page of the run list.
 
     An open page lists only the runs that started before ``top``, so that new runs do not shift its rows.
     """
     status, name, after = (query.get(each) or None for each in ("status", "workflow", "after"))
-    where, top = query.get("where", ""), _number(query, "top")
-    page: Names = {
+    where, top = query.get("where", ""), _int_param(query, "top")
+    page: Variables = {
         "rows": [],
         "new": 0,
         "problem": "",
@@ -53,15 +58,15 @@ async def runs(read: Read, _name: str, query: Query) -> Names:
         "workflows": [],
     }
     try:
-        page["attention"] = await read("attention", keep_s=3)
-        counts = await read("count", "workflow", "version", "status", keep_s=3)
+        page["attention"] = await read("attention", max_age_s=3)
+        counts = await read("count", "workflow", "version", "status", max_age_s=3)
         page["workflows"] = sorted({each.workflow for each in counts})
         for each in counts:
             page["totals"][each.status] += each.runs * (name in (None, each.workflow))
     except (Unavailable, UsageError) as error:
         page["unknown"] = str(error)
     try:
-        edge = instant_of(top) if top else None
+        cutoff = instant_of(top) if top else None
         page["rows"] = await read(
             "list",
             status,
@@ -69,30 +74,30 @@ async def runs(read: Read, _name: str, query: Query) -> Names:
             PAGE,
             after,
             where=where,
-            started_before=edge,
-            keep_s=2 * bool(top),
+            started_before=cutoff,
+            max_age_s=2 * bool(top),
         )
         if top and not after:
-            newest = await read("list", status, name, NEW_MAX, where=where, keep_s=2)
+            newest = await read("list", status, name, NEW_MAX, where=where, max_age_s=2)
             page["new"] = sum(each.started_at >= top for each in newest)
     except (UsageError, Forbidden) as error:
         page["problem"] = str(error)
     return page | {"top": top or max((each.started_at + 1 for each in page["rows"]), default=0)}
 
 
-async def run(read: Read, name: str, query: Query) -> Names:
+async def run(read: Read, name: str, query: Query) -> Variables:
     """Load a run's status and history. The status is still shown if the replay fails."""
     view: RunView = await read("show", name)
-    page: Names = {"run": view, "replay": None, "line": 0}
+    page: Variables = {"run": view, "replay": None, "line": 0}
     state, schemas = (view.started_at, view.version, view.generation, view.events), {}
     try:
-        newest: ReplayView = await read("stops", name, keep_s=60, of=state)
-        at = _number(query, "at")
+        newest: ReplayView = await read("stops", name, max_age_s=60, cache_key=state)
+        at = _int_param(query, "at")
         page["replay"] = await read("stops", name, at) if at else newest
         page["line"], schemas = _line(view, newest), newest.workflow.schemas
     except RaftoralError as error:
         page["problem"] = str(error)
-    forms = actions.mail(view, schemas)
+    forms = actions.message_forms(view, schemas)
     waits = {(each.kind, each.name): each.path for each in awaited(view.standing)}
     page["answers"] = {path: forms.pop(key) for key, path in waits.items()}
     return page | {"more": [*forms.values(), *actions.of_run(view)]}
@@ -107,37 +112,41 @@ def _line(view: RunView, replay: ReplayView) -> int:
     return int(places[0].partition(":")[0] or 0) if places and view.status != "completed" else 0
 
 
-async def workflows(read: Read, name: str, query: Query) -> Names:
+async def workflows(read: Read, name: str, query: Query) -> Variables:
     """Load all workflows and, for the selected one, its versions, live runs by step, deploy checks and diff."""
     versions: dict[str, list[DefinitionView]] = defaultdict(list)
-    for each in await read("definitions", keep_s=3):
+    for each in await read("definitions", max_age_s=3):
         versions[each.name].insert(0, each)
     if not (name := name or next(iter(versions), "")):
         return {"versions": {}}
-    number = _number(query, "version") or (versions[name][0].version if name in versions else None)
+    number = _int_param(query, "version") or (
+        versions[name][0].version if name in versions else None
+    )
     code = tuple(each.meaning_hash for each in versions.get(name, ()))
-    workflow = await read("describe", name, number, keep_s=60, of=code)
+    workflow = await read("describe", name, number, max_age_s=60, cache_key=code)
     totals: Counter[tuple[str, int, str]] = Counter()
-    for each in await read("count", "workflow", "version", "status", keep_s=3):
+    for each in await read("count", "workflow", "version", "status", max_age_s=3):
         for version in (each.version, 0):
             totals[each.workflow, version, "live" if each.status in LIVE else "ended"] += each.runs
-    stands, causes = [], []
+    by_step, causes = [], []
     with suppress(UsageError):  # Unavailable during an upgrade; the runs page explains that.
-        stands = await read("count", "workflow", "version", "step", keep_s=3)
-        causes = (await read("attention", keep_s=3)).causes
+        by_step = await read("count", "workflow", "version", "step", max_age_s=3)
+        causes = (await read("attention", max_age_s=3)).causes
     before = next((each.version for each in versions[name] if each.version < workflow.version), 0)
-    old = (await read("describe", name, before, keep_s=60, of=code)) if before else workflow
+    old = (
+        (await read("describe", name, before, max_age_s=60, cache_key=code)) if before else workflow
+    )
     comparison = None
     if any(0 < each.share < 100 or each.rollback for each in versions[name][:2]):
         with suppress(UsageError):  # The older version is removed, or a node has an older release.
-            comparison = await read("compare_versions", name, keep_s=3)
+            comparison = await read("compare_versions", name, max_age_s=3)
     return {
         "comparison": comparison,
         "callers": [*pinned_callers([*chain.from_iterable(versions.values())], name)],
         "versions": versions,
         "workflow": workflow,
         "totals": totals,
-        "stands": [c for c in stands if (c.workflow, c.version) == (name, workflow.version)],
+        "by_step": [c for c in by_step if (c.workflow, c.version) == (name, workflow.version)],
         "causes": [c for c in causes if (c.workflow, c.version) == (name, workflow.version)],
         "before": before,
         "changes": [
@@ -146,15 +155,15 @@ async def workflows(read: Read, name: str, query: Query) -> Names:
     }
 
 
-async def schedules(read: Read, _name: str, _query: Query) -> Names:
+async def schedules(read: Read, _name: str, _query: Query) -> Variables:
     """Load all schedules, each with a description of when it fires."""
-    found = await read("schedules", keep_s=3)
-    return {"schedules": [(each, Calendar(each.spec.when).words()) for each in found]}
+    views = await read("schedules", max_age_s=3)
+    return {"schedules": [(each, Calendar(each.spec.when).words()) for each in views]}
 
 
-async def cluster(read: Read, _name: str, query: Query) -> Names:
+async def cluster(read: Read, _name: str, query: Query) -> Variables:
     """Load the groups by node, and the effect of losing the nodes in ``dead``. Groups placed alike share a row."""
-    view: ClusterView = await read("status", keep_s=2)
+    view: ClusterView = await read("status", max_age_s=2)
     dead = {each.id for each in view.nodes if str(each.id) in query.get("dead", "").split(",")}
     rows: dict[object, list[GroupView]] = defaultdict(list)
     for group in view.groups:
@@ -163,11 +172,11 @@ async def cluster(read: Read, _name: str, query: Query) -> Names:
         "cluster": view,
         "dead": dead,
         "verdict": verdict(view, dead),
-        "rows": [(groups, _behind(groups)) for groups in rows.values()],
+        "rows": [(groups, _max_lag(groups)) for groups in rows.values()],
     }
 
 
-def _behind(groups: list[GroupView]) -> dict[int, int]:
+def _max_lag(groups: list[GroupView]) -> dict[int, int]:
     nodes = [*groups[0].members, *groups[0].learners]
     return dict(
         zip(nodes, map(max, zip(*(each.behind for each in groups), strict=False)), strict=False)
@@ -184,36 +193,39 @@ def verdict(view: ClusterView, dead: set[int]) -> Why:
     def names(nodes: set[int], word: str) -> str:
         return f" {word} ".join(f"node {each}" for each in sorted(nodes))
 
-    without = names({each.id for each in view.nodes} - up, "and")
+    lost = names({each.id for each in view.nodes} - up, "and")
     if number := stopped(up):
-        what = (
+        effect = (
             "everything stops"
             if number == len(view.groups)
             else f"{plural(number, 'group')} cannot go on"
         )
-        then = "A group without a majority accepts and begins nothing. It goes on when its nodes are back with their disks."
-        return Why("failed", f"Without {without} {what}", "", then)
+        explanation = "A group without a majority accepts and begins nothing. It goes on when its nodes are back with their disks."
+        return Why("failed", f"Without {lost} {effect}", "", explanation)
     needed = {each for each in up if stopped(up - {each})}
-    spare = (
+    tolerance = (
         f"Work stops if {names(needed, 'or')} dies"
         if needed
         else f"Any one of the {len(up)} nodes may die"
     )
-    if not without:
-        then = (
+    if not lost:
+        explanation = (
             "Three nodes with disks survive the loss of one."
             if needed
             else "The others take over its runs."
         )
-        return Why("parked" if needed else "completed", spare, "", then)
+        return Why("parked" if needed else "completed", tolerance, "", explanation)
     moved = sum(each.owned_runs for each in view.nodes if each.id in dead)
-    then = f"{plural(moved, 'run')} would get another owner, who repeats running steps with the same idempotency key. "
+    explanation = f"{plural(moved, 'run')} would get another owner, who repeats running steps with the same idempotency key. "
     return Why(
-        "parked", f"Without {without} everything goes on", "", f"{then * bool(dead)}{spare}."
+        "parked",
+        f"Without {lost} everything goes on",
+        "",
+        f"{explanation * bool(dead)}{tolerance}.",
     )
 
 
-def _number(query: Query, name: str) -> int:
+def _int_param(query: Query, name: str) -> int:
     text = query.get(name) or "0"
     if not (text.isascii() and text.isdecimal() and len(text) < 15):
         raise InvalidInput(f"{name} must be a whole number, not {text!r:.40}")

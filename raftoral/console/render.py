@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 _HERE: Final = Path(__file__).parent
-_PAINTED: Final = {"keyword": "k", "string": "s", "number": "n", "comment": "c"}
+_CSS_CLASSES: Final = {"keyword": "k", "string": "s", "number": "n", "comment": "c"}
 
 
 @cache
@@ -31,13 +31,13 @@ def assets() -> dict[str, bytes]:
     return {each.name: each.read_bytes() for each in sorted((_HERE / "static").iterdir())}
 
 
-async def html(template: str, names: Mapping[str, Any]) -> str:
+async def html(template: str, variables: Mapping[str, Any]) -> str:
     """Render a page. Every page needs the variables ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
 
     Rendering sleeps frequently to release the GIL, which the committing thread needs many times per commit.
     """
     parts, since = [], perf_counter()
-    for part in _environment().get_template(f"{template}.html").generate(names, page=template):
+    for part in _environment().get_template(f"{template}.html").generate(variables, page=template):
         parts.append(part)
         if perf_counter() - since > 0.0003:
             await asyncio.sleep(0.002)
@@ -47,7 +47,7 @@ async def html(template: str, names: Mapping[str, Any]) -> str:
 
 @cache
 def _environment() -> jinja2.Environment:
-    made = jinja2.Environment(
+    environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(_HERE / "templates"),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
@@ -55,26 +55,30 @@ def _environment() -> jinja2.Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    made.filters |= {
+    environment.filters |= {
         "segment": actions.segment,
         "took": explanations.took,
         "plural": explanations.plural,
     }
-    made.filters |= {"number": "{:,}".format, "percent": "{:.2%}".format, "instant": instant_of}
-    made.globals.update(
+    environment.filters |= {
+        "number": "{:,}".format,
+        "percent": "{:.2%}".format,
+        "instant": instant_of,
+    }
+    environment.globals.update(
         words=explanations,
         actions=actions,
         pages=pages,
-        painted=painted,
+        highlight=highlight,
         bars=bars,
-        address=address,
+        query_string=query_string,
     )
-    made.globals["canaries"] = canary_views
-    made.globals["stamp"] = sha256(b"".join(assets().values())).hexdigest()[:8]
-    return made
+    environment.globals["canaries"] = canary_views
+    environment.globals["stamp"] = sha256(b"".join(assets().values())).hexdigest()[:8]
+    return environment
 
 
-def address(query: Mapping[str, str], **changes: object) -> str:
+def query_string(query: Mapping[str, str], **changes: object) -> str:
     """Return the query string for a link that changes some filters and returns to the first page."""
     merged = {**query, "after": "", **changes}
     return "?" + urlencode({name: value for name, value in merged.items() if value})
@@ -83,21 +87,21 @@ def address(query: Mapping[str, str], **changes: object) -> str:
 def bars(columns: str) -> Iterator[tuple[int, int, str]]:
     """Yield (start, length, letter) for each bar in a timeline lane. In a short history, each event is a bar."""
     at = 0
-    for letter, same in (
+    for letter, group in (
         groupby(columns) if len(columns) > 40 else zip(columns, columns, strict=True)
     ):
-        length = len([*same])
+        length = len([*group])
         if letter != ".":
             yield at, length, letter
         at += length
 
 
 @lru_cache(32)
-def painted(source: str, kind: str) -> list[list[tuple[str, str]]]:
+def highlight(source: str, kind: str) -> list[list[tuple[str, str]]]:
     """Return the lines of a source for syntax highlighting, each as a list of (CSS class, text)."""
     classes = [""] * len(source)
-    for start, text, meant, _ in pieces(source, python=kind == "python"):
-        classes[start : start + len(text)] = [_PAINTED.get(meant, "")] * len(text)
+    for start, text, token_kind, _ in pieces(source, python=kind == "python"):
+        classes[start : start + len(text)] = [_CSS_CLASSES.get(token_kind, "")] * len(text)
     lines, at = [], 0
     for line in source.rstrip("\n").split("\n"):
         runs = groupby(range(at, at + len(line)), classes.__getitem__)

@@ -65,9 +65,9 @@ def test_connections_beyond_the_limit_are_refused_and_few_are_logged(
 def test_refusals_are_counted_between_two_lines(caplog: pytest.LogCaptureFixture) -> None:
     """A line says how many there were since the last one."""
     times = iter([0.0, 0.0, 1.0, 2.0, 61.0])
-    door = connections.Door(0, trusts_user=True, clock=lambda: next(times))
+    limiter = connections.ConnectionLimiter(0, trusts_user=True, clock=lambda: next(times))
     for _ in range(4):
-        assert door.is_full(1) is not None
+        assert limiter.rejection(1) is not None
     assert [line.split()[1] for line in caplog.messages] == ["1", "3"]
 
 

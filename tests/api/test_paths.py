@@ -372,7 +372,7 @@ def test_a_stream_tells_an_error_as_any_other_answer_does() -> None:
 
 def test_a_silent_stream_shows_that_it_lives(monkeypatch: pytest.MonkeyPatch) -> None:
     """While nothing happens comments are sent, and they are no events."""
-    monkeypatch.setattr("raftoral.api.streams.ALIVE_SECONDS", 0.02)
+    monkeypatch.setattr("raftoral.api.streams.KEEP_ALIVE_SECONDS", 0.02)
     node = FakeNode()
     ask = asker(node)
     ask("POST", "/v1/runs", json={"name": "slow", "id": "s"})
@@ -509,8 +509,8 @@ def test_a_server_that_stops_ends_its_streams() -> None:
 
 def test_a_stream_begins_though_nothing_has_happened_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that has seen all there is gets an answer that lives, not silence."""
-    monkeypatch.setattr("raftoral.api.streams.SOON_SECONDS", 0.01)
-    monkeypatch.setattr("raftoral.api.streams.ALIVE_SECONDS", 0.02)
+    monkeypatch.setattr("raftoral.api.streams.FIRST_EVENT_SECONDS", 0.01)
+    monkeypatch.setattr("raftoral.api.streams.KEEP_ALIVE_SECONDS", 0.02)
     node = FakeNode()
 
     async def follow(_id: str, **_place: int) -> Any:

@@ -98,9 +98,9 @@ def test_the_verdict_is_that_of_replaying_every_live_run() -> None:
                 continue
             live = live_runs(old, events, chance)
             able = {view.run_id for view in live if goes_on(view, new, watchdog)}
-            told = shapes(((view, 1) for view in live), new, other_undo=True)
-            assert sum(shape.runs for shape in told if not shape.misfit) == len(able), seed
-            assert {shape.example for shape in told if not shape.misfit} <= able, seed
+            results = shapes(((view, 1) for view in live), new, other_undo=True)
+            assert sum(shape.runs for shape in results if not shape.divergence) == len(able), seed
+            assert {shape.example for shape in results if not shape.divergence} <= able, seed
             found[len(able) == len(live)] += 1
     watchdog.stop()
     assert min(found[True], found[False]) > 0, "edits of one kind show nothing"

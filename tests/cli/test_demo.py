@@ -55,7 +55,7 @@ def evidence(**changes: object) -> Evidence:
 def test_what_went_well_holds() -> None:
     """One settlement a step, two attempts of it, equal copies and the right result: all holds."""
     verdict = verify(evidence())
-    assert verdict.holds
+    assert verdict.passed
     assert verdict.settled == 1
 
 
@@ -110,7 +110,7 @@ def test_each_broken_promise_is_found(
 ) -> None:
     """Every check fails on evidence that breaks what it checks, and says which run."""
     verdict = verify(evidence(**changes))
-    assert not verdict.holds
+    assert not verdict.passed
     assert (len(verdict.lost), len(verdict.twice)) == (lost, twice)
     assert any(says in line and "r" in line for line in verdict.lines())
 
@@ -118,43 +118,43 @@ def test_each_broken_promise_is_found(
 def test_takeover_is_growth_under_a_new_owner() -> None:
     """The clock ends when a run of the killed owner has a new owner and a new event, not before."""
     takeover = Takeover(1, frozenset({"r"}), killed_at=10.0)
-    takeover.see(run("other", owner=2, events=9), 10.1)
-    takeover.see(run(events=3), 10.2)
-    takeover.see(run(events=4), 10.3)  # settled before the kill, seen after it
-    takeover.see(run(owner=2, events=4), 10.9)  # taken over, nothing done yet
+    takeover.observe(run("other", owner=2, events=9), 10.1)
+    takeover.observe(run(events=3), 10.2)
+    takeover.observe(run(events=4), 10.3)  # settled before the kill, seen after it
+    takeover.observe(run(owner=2, events=4), 10.9)  # taken over, nothing done yet
     assert takeover.seconds is None
-    takeover.see(run(owner=2, events=5), 11.0)
+    takeover.observe(run(owner=2, events=5), 11.0)
     assert takeover.seconds == pytest.approx(1.0)
-    takeover.see(run(owner=2, events=6), 12.0)
+    takeover.observe(run(owner=2, events=6), 12.0)
     assert takeover.seconds == pytest.approx(1.0)
 
 
 def test_takeover_counts_nothing_that_it_did_not_see_begin() -> None:
     """A run first seen under its new owner has to grow once more before it counts."""
     takeover = Takeover(1, frozenset({"r"}), killed_at=10.0)
-    takeover.see(run(owner=2, events=7), 10.9)
+    takeover.observe(run(owner=2, events=7), 10.9)
     assert takeover.seconds is None
-    takeover.see(run(owner=2, events=8), 11.2)
+    takeover.observe(run(owner=2, events=8), 11.2)
     assert takeover.seconds == pytest.approx(1.2)
 
 
 def test_takeover_counts_runs_that_turn_up_after_the_kill() -> None:
     """A run that the killed node owned counts, although it was not seen before the kill."""
     takeover = Takeover(1, frozenset(), killed_at=10.0)
-    takeover.see(run(events=2), 10.1)
-    takeover.see(run(owner=3, events=3), 10.7)
+    takeover.observe(run(events=2), 10.1)
+    takeover.observe(run(owner=3, events=3), 10.7)
     assert takeover.seconds == pytest.approx(0.7)
 
 
 def test_watch_keeps_the_furthest_view_and_the_first_result() -> None:
     """A node that lags behind takes nothing back, and another result for the same run is told."""
     watch = Watch([], 60)
-    watch.see(run(owner=2, events=5), 1.0)
-    watch.see(run(owner=1, events=4), 1.1)
+    watch.observe(run(owner=2, events=5), 1.0)
+    watch.observe(run(owner=1, events=4), 1.1)
     assert watch.runs()[0].events == 5
-    watch.see(completed("ok"), 1.2)
-    watch.see(completed("ok"), 1.3)
+    watch.observe(completed("ok"), 1.2)
+    watch.observe(completed("ok"), 1.3)
     assert not watch.contradictions
-    watch.see(completed("no"), 1.4)
+    watch.observe(completed("no"), 1.4)
     assert watch.contradictions == ["r"]
     assert watch.results() == {"r": to_json("ok")}

@@ -126,7 +126,7 @@ def test_what_others_chose_does_not_drive_the_terminal(
     served.node.failing = errors.UpdateRefused("Negative", "no\x1b[31m\n\x9bH")
     assert main(["update", "r", "add"]) == 1
     assert capsys.readouterr().err == "raftoral: Negative: no\\x1b[31m\n\\x9bH\n"
-    render.facts([("status", "paused, \x1b]0;x\x07"), ("result", "one\ntwo")])
+    render.fields([("status", "paused, \x1b]0;x\x07"), ("result", "one\ntwo")])
     render.table(["id"], [["a\x1b[2J\n"]])
     facts, table = (
         "status  paused, \\x1b]0;x\\x07\nresult  one\n        two\n",

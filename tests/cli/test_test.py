@@ -254,7 +254,7 @@ def test_a_bar_tells_how_far_a_long_test_is(
 ) -> None:
     """It stands on a terminal's stderr alone, and goes away; what is printed stays as it is."""
     (folder / "a.rwf").write_text(DOUBLE)
-    monkeypatch.setattr(render, "PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(render, "PROGRESS_DELAY_SECONDS", 0.0)
     assert main(["test", "--crash", "every"]) == 0
     plain = capsys.readouterr()
     assert plain.err == "1 file: 1 test passed, 4 runs with a crash\n"

@@ -95,7 +95,7 @@ def http_api() -> Iterator[str]:
     for each in ENDPOINTS:
         facts = [f"- Scopes: {each.scopes or 'none'}"]
         facts += [f"- Query: {', '.join(f'`{name}`' for name, _ in each.query)}"] * bool(each.query)
-        for word, kind in (("Body", each.body), ("Response", each.answer)):
+        for word, kind in (("Body", each.body), ("Response", each.response)):
             if is_dataclass(kind):
                 facts.append(f"- {word}: [{kind.__name__}](types.md#{kind.__name__.lower()})")
         yield from (

@@ -48,7 +48,7 @@ def classes_in(hint: Any, found: set[type]) -> set[type]:
 
 
 RESULTS: set[type] = set()
-for _each in (*vars(views).values(), *(endpoint.answer for endpoint in ENDPOINTS)):
+for _each in (*vars(views).values(), *(endpoint.response for endpoint in ENDPOINTS)):
     classes_in(_each, RESULTS)
 EACH_RESULT = pytest.mark.parametrize(
     "kind", sorted(RESULTS, key=lambda kind: kind.__name__), ids=lambda kind: kind.__name__

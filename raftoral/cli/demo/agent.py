@@ -14,7 +14,13 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final, Self
 
 from raftoral._assets import asset
-from raftoral.cli.demo.cluster import PATIENCE_SECONDS, DemoFailed, form, in_folder, processes
+from raftoral.cli.demo.cluster import (
+    TIMEOUT_SECONDS,
+    DemoFailed,
+    form_cluster,
+    in_folder,
+    processes,
+)
 from raftoral.client.clients import Client
 from raftoral.replay.describe import describe
 from raftoral.replay.history import Remembered, decode
@@ -42,23 +48,23 @@ def _demo(folder: Path) -> int:
     with _Services() as services:
         os.environ["DESK_SERVICES"] = services.url
         with processes(folder, asset("workflows") / "agent.py", folder / "journal") as nodes:
-            _walk(nodes, services)
-    asked = Counter(call for call in services.calls if call.startswith("model: "))
-    twice = asked.total() - len(asked)
-    print(f"{asked.total()} model requests, {twice} paid twice")
-    return 1 if twice else 0
+            _kill_during_search(nodes, services)
+    requests = Counter(call for call in services.calls if call.startswith("model: "))
+    repeated = requests.total() - len(requests)
+    print(f"{requests.total()} model requests, {repeated} paid twice")
+    return 1 if repeated else 0
 
 
-def _walk(nodes: list[NodeProcess], services: _Services) -> None:
-    form(nodes)
+def _kill_during_search(nodes: list[NodeProcess], services: _Services) -> None:
+    form_cluster(nodes)
     print(f"three nodes: {', '.join(f'{n.name} (process {n.pid})' for n in nodes)}")
     with Client([node.url for node in nodes]) as client:
         client.start("research", "will it rain?", id=RUN)
         print("an agent, whose model is a local stand-in, searches for three things side by side")
-        end = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         # Wait for one model response and two of the three searches.
-        while _parts(client) < 3 or SLOWEST not in services.calls:
-            if time.monotonic() > end:
+        while _count_remembered(client) < 3 or SLOWEST not in services.calls:
+            if time.monotonic() > deadline:
                 raise DemoFailed("the agent does not get to its searches")
             time.sleep(0.02)
         owner = client.show(RUN).owner
@@ -66,7 +72,7 @@ def _walk(nodes: list[NodeProcess], services: _Services) -> None:
         victim.kill()
         print(f"kill -9 of node {victim.name}, which had answers to 2 of 3 searches")
         services.released.set()
-        view = client.wait(RUN, timeout=PATIENCE_SECONDS)
+        view = client.wait(RUN, timeout=TIMEOUT_SECONDS)
         print(f"another node went on; the run is {view.status}: {view.result!r}\n")
         for data in client.history(RUN).events:
             print(f"  {describe(decode(data))}")
@@ -75,7 +81,7 @@ def _walk(nodes: list[NodeProcess], services: _Services) -> None:
         print(f"  {times} x {call}")
 
 
-def _parts(client: Client) -> int:
+def _count_remembered(client: Client) -> int:
     return sum(isinstance(decode(data), Remembered) for data in client.history(RUN).events)
 
 
@@ -92,7 +98,7 @@ class _Services:
                 call = self.rfile.read(int(self.headers["Content-Length"])).decode()
                 services.calls.append(call)
                 if call == SLOWEST:
-                    services.released.wait(PATIENCE_SECONDS)
+                    services.released.wait(TIMEOUT_SECONDS)
                 self.send_response(204)
                 self.end_headers()
 

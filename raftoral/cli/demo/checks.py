@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 class Evidence:
     """The runs that were started, the responses that clients saw, and the histories on each node.
 
-    ``wrong`` takes a run id and its result, and returns a description of the problem or None. ``histories`` is
+    ``check_result`` takes a run id and its result, and returns a description of the problem or None. ``histories`` is
     keyed by node, then by run. ``attempts`` counts the idempotency keys in the journal.
     """
 
     started: frozenset[str]
-    wrong: Callable[[str, object], str | None]
+    check_result: Callable[[str, object], str | None]
     final: Mapping[str, Mapping[str, RunView]]
     acknowledged: Mapping[str, bytes]
     contradictions: list[str]
@@ -49,7 +49,7 @@ class Verdict:
     settled: int = 0
 
     @property
-    def holds(self) -> bool:
+    def passed(self) -> bool:
         """Whether all invariants hold."""
         return not (self.lost or self.twice or self.findings)
 
@@ -63,48 +63,48 @@ class Verdict:
 def verify(evidence: Evidence) -> Verdict:
     """Check that every run completed once, with the correct result and the same history on every node."""
     verdict = Verdict()
-    _results(evidence, verdict)
+    _check_results(evidence, verdict)
     for node, histories in evidence.histories.items():
-        _histories(node, histories, evidence, verdict)
-    _identical(evidence, verdict)
+        _check_histories(node, histories, evidence, verdict)
+    _check_identical(evidence, verdict)
     return verdict
 
 
-def _results(evidence: Evidence, verdict: Verdict) -> None:
+def _check_results(evidence: Evidence, verdict: Verdict) -> None:
     for run in evidence.contradictions:
         verdict.lost.add(run)
         verdict.findings.append(f"run {run}: two clients were shown different results")
     for node, views in evidence.final.items():
         for run in sorted(evidence.started):
-            problem = _problem(run, views.get(run), evidence)
+            problem = _run_problem(run, views.get(run), evidence)
             if problem is not None:
                 verdict.lost.add(run)
                 verdict.findings.append(f"run {run} on node {node}: {problem}")
 
 
-def _problem(run: str, view: RunView | None, evidence: Evidence) -> str | None:
+def _run_problem(run: str, view: RunView | None, evidence: Evidence) -> str | None:
     if view is None:
         return "it was acknowledged as started and is not there"
     if view.status != "completed":
         why = f"{view.error.name}: {view.error.message}" if view.error else view.reason
         return f"it is {view.status} {why}".rstrip()
-    shown = evidence.acknowledged.get(run)
-    if shown is not None and shown != to_json(view.result):
+    acknowledged = evidence.acknowledged.get(run)
+    if acknowledged is not None and acknowledged != to_json(view.result):
         return "its result is not the one that a client was shown"
-    return evidence.wrong(run, view.result)
+    return evidence.check_result(run, view.result)
 
 
-def _histories(
+def _check_histories(
     node: str, histories: Mapping[str, HistoryView], evidence: Evidence, verdict: Verdict
 ) -> None:
     settled = 0
     for run, view in histories.items():
-        done, generation = _settled(view)
-        settled += len(done)
-        verdict.twice |= {(node, run, path) for path, count in done.items() if count > 1}
+        settlements, generation = _count_settlements(view)
+        settled += len(settlements)
+        verdict.twice |= {(node, run, path) for path, count in settlements.items() if count > 1}
         verdict.findings += [
             f"node {node} settled {run}/{path}, and no attempt of it is in the journal"
-            for path in sorted(done)
+            for path in sorted(settlements)
             if evidence.attempts[f"{run}/{generation}/{path}"] == 0
         ]
     if missing := evidence.started - histories.keys():
@@ -112,15 +112,15 @@ def _histories(
     verdict.settled = max(verdict.settled, settled)
 
 
-def _settled(view: HistoryView) -> tuple[Counter[str], int]:
+def _count_settlements(view: HistoryView) -> tuple[Counter[str], int]:
     """Return how often each path is settled in a history, and the history's generation."""
     events = [decode(data) for data in view.events]
-    done = Counter(event.path for event in events if isinstance(event, ActivityEnded))
+    settlements = Counter(event.path for event in events if isinstance(event, ActivityEnded))
     generation = next((e.generation for e in events if isinstance(e, RunStarted)), 0)
-    return done, generation
+    return settlements, generation
 
 
-def _identical(evidence: Evidence, verdict: Verdict) -> None:
+def _check_identical(evidence: Evidence, verdict: Verdict) -> None:
     for run in sorted(evidence.started):
         copies = {n: h[run] for n, h in evidence.histories.items() if run in h}
         for node, view in copies.items():

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from types import FrameType
 
-PATIENCE_SECONDS: Final = 60.0
+TIMEOUT_SECONDS: Final = 60.0
 """The timeout for every wait in a demo. A busy machine may need 30 seconds to start a node."""
-STOPPED_SECONDS_MAX: Final = 5.0
+STOP_TIMEOUT_SECONDS: Final = 5.0
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
@@ -91,15 +91,15 @@ class NodeProcess:
     def wait_until_serving(self) -> None:
         """Wait until the node serves requests. Raises `DemoFailed`, with the tail of its log, if it does not."""
         assert self.process is not None
-        end = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         with Client(self.url, patience=0) as client:
-            while not (number := _number(client)):
-                if self.process.poll() is not None or time.monotonic() > end:
-                    raise DemoFailed(f"node {self.name} does not serve:\n{self.end_of_log()}")
+            while not (number := _node_id(client)):
+                if self.process.poll() is not None or time.monotonic() > deadline:
+                    raise DemoFailed(f"node {self.name} does not serve:\n{self.log_tail()}")
                 time.sleep(0.02)
             self.number = number
 
-    def end_of_log(self) -> str:
+    def log_tail(self) -> str:
         """Return the last lines of the node's log."""
         try:
             lines = (self.folder / "log").read_text(errors="replace").splitlines()
@@ -123,10 +123,10 @@ _untried: Final = islice(cycle(_PORTS), os.getpid() * 4_637 % len(_PORTS), None)
 
 def free_ports(count: int) -> list[int]:
     """Return ``count`` free loopback ports, different on each call. Raises `DemoFailed` if there are too few."""
-    found = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
-    if len(found) < count:
+    ports = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
+    if len(ports) < count:
         raise DemoFailed(f"no {count} ports of 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]} are free")
-    return found
+    return ports
 
 
 def _is_free(port: int) -> bool:
@@ -177,14 +177,14 @@ def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> NoReturn:
+def _interrupt(_node_id: int, _frame: FrameType | None) -> NoReturn:
     # Ignore further signals: interrupting the cleanup would leave node processes running.
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
 
 
-def form(nodes: Sequence[NodeProcess]) -> None:
+def form_cluster(nodes: Sequence[NodeProcess]) -> None:
     """Start the nodes, and wait until each reports three voters and a leader in every group."""
     nodes[0].start()
     nodes[0].wait_until_serving()
@@ -192,35 +192,35 @@ def form(nodes: Sequence[NodeProcess]) -> None:
         node.start()
     for node in nodes[1:]:
         node.wait_until_serving()
-    end = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     for node in nodes:
         with Client(node.url) as client:
-            while not _complete(client):
-                if time.monotonic() > end:
+            while not _is_formed(client):
+                if time.monotonic() > deadline:
                     raise DemoFailed(f"node {node.name} does not see three members in every group")
                 time.sleep(0.02)
 
 
-def _complete(client: Client) -> bool:
+def _is_formed(client: Client) -> bool:
     groups = client.status().groups
     return len(groups) > 1 and all(len(g.members) == 3 and g.leader for g in groups)
 
 
 def stop_all(nodes: list[NodeProcess]) -> None:
-    """Send SIGTERM to every process, and kill any that is still running after `STOPPED_SECONDS_MAX`."""
+    """Send SIGTERM to every process, and kill any that is still running after `STOP_TIMEOUT_SECONDS`."""
     alive = [n.process for n in nodes if n.process is not None and n.process.poll() is None]
     for process in alive:
         process.send_signal(signal.SIGTERM)
-    end = time.monotonic() + STOPPED_SECONDS_MAX
+    deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
     for process in alive:
         try:
-            process.wait(max(0.0, end - time.monotonic()))
+            process.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
 
 
-def _number(client: Client) -> int:
+def _node_id(client: Client) -> int:
     """Return the node's id, or 0 if it cannot serve requests yet."""
     try:
         view = client.status()

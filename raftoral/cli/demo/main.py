@@ -19,10 +19,10 @@ from raftoral._assets import asset
 from raftoral.cli.demo import orders
 from raftoral.cli.demo.checks import Evidence, Verdict, verify
 from raftoral.cli.demo.cluster import (
-    PATIENCE_SECONDS,
+    TIMEOUT_SECONDS,
     DemoFailed,
     NodeProcess,
-    form,
+    form_cluster,
     in_folder,
     processes,
 )
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.views import HistoryView, RunView
 
-LIVE_SHARE: Final = 4
+LIVE_RUNS_DIVISOR: Final = 4
 """One in this many runs is live at a time; a new run starts when another finishes.
 
 As a result, many runs are at different steps when their owner dies, however fast the machine is.
@@ -60,9 +60,9 @@ class _Demo:
     count: int
     folder: Path
     started: set[str] = field(default_factory=set)
-    elsewhere: int = 0
-    over: threading.Event = field(default_factory=threading.Event)
-    shares: list[Future[None]] = field(default_factory=list)
+    rerouted: int = 0
+    stopping: threading.Event = field(default_factory=threading.Event)
+    starters: list[Future[None]] = field(default_factory=list)
 
     def run(self) -> int:
         """Run the demo and return its exit code."""
@@ -77,63 +77,67 @@ class _Demo:
                 source = (workflows / "order.rwf").read_text(encoding="utf-8")
                 client.deploy(source, path="workflows/order.rwf")
             with Watch(nodes, self.count) as watch:
-                takeover, before = self._through_the_kill(nodes, watch, screen)
+                takeover, before = self._run_and_kill(nodes, watch, screen)
                 verdict = self._verify(nodes, watch, journal, screen)
         attempts = _attempts(journal)
         screen.summary(
             [
                 (
                     "runs",
-                    f"{self.count} through three nodes ({self.elsewhere} went to another one)",
+                    f"{self.count} through three nodes ({self.rerouted} went to another one)",
                 ),
                 ("shown before the kill", f"{before} results, all of them kept"),
                 ("settled", f"{verdict.settled} computes on every node"),
                 ("attempts", f"{attempts.total()} in the journal of the activities"),
                 ("takeover", f"{_millis(takeover)} ms from the kill to the next settled step"),
-                ("histories", "byte-identical on three nodes" if verdict.holds else "see below"),
+                ("histories", "byte-identical on three nodes" if verdict.passed else "see below"),
             ]
         )
-        return self._last_line(verdict, takeover)
+        return self._print_verdict(verdict, takeover)
 
     # -------------------------------------------------------------- phases
     def _form(self, nodes: Sequence[NodeProcess], screen: DemoScreen) -> None:
-        form(nodes)
+        form_cluster(nodes)
         names = ", ".join(f"{n.name} = node {n.number} (process {n.pid})" for n in nodes)
-        screen.say(f"three nodes form a cluster: {names}")
+        screen.log(f"three nodes form a cluster: {names}")
 
-    def _through_the_kill(
+    def _run_and_kill(
         self, nodes: Sequence[NodeProcess], watch: Watch, screen: DemoScreen
     ) -> tuple[Takeover, int]:
         """Start the runs, kill and restart the node that owns the most, and wait for all runs to finish."""
-        with ThreadPoolExecutor(len(nodes)) as starters, _set_at_end(self.over):
-            self.shares = [
-                starters.submit(self._start_share, nodes, n, watch) for n in range(len(nodes))
+        with ThreadPoolExecutor(len(nodes)) as pool, _set_on_exit(self.stopping):
+            self.starters = [
+                pool.submit(self._start_runs, nodes, n, watch) for n in range(len(nodes))
             ]
-            self._until(nodes, watch, screen, lambda views: _share(views, self.count) >= 0.4)
-            watch.pause = FAST_SECONDS
-            self._until(nodes, watch, screen, lambda views: _share(views, self.count) >= 0.5)
+            self._wait_until(
+                nodes, watch, screen, lambda views: _progress(views, self.count) >= 0.4
+            )
+            watch.interval = FAST_SECONDS
+            self._wait_until(
+                nodes, watch, screen, lambda views: _progress(views, self.count) >= 0.5
+            )
             victim, takeover, before = self._kill_an_owner(nodes, watch, screen)
-            self._until(
+            self._wait_until(
                 nodes, watch, screen, lambda views: _taken_over(takeover, views, self.count)
             )
-            watch.pause = SLOW_SECONDS
-            screen.say(
+            watch.interval = SLOW_SECONDS
+            screen.log(
                 f"{_millis(takeover)} ms later run {takeover.first_run} goes on under a new owner; "
                 f"node {victim.name} is started again"
             )
             victim.start()
-            self._until(nodes, watch, screen, lambda _: all(s.done() for s in self.shares))
+            self._wait_until(nodes, watch, screen, lambda _: all(s.done() for s in self.starters))
         victim.wait_until_serving()
-        self._until(
+        self._wait_until(
             nodes,
             watch,
             screen,
             lambda views: len(views) == self.count and all(v.ended for v in views),
         )
-        screen.say("every run has ended; now everything is verified")
+        screen.log("every run has ended; now everything is verified")
         return takeover, before
 
-    def _start_share(self, nodes: Sequence[NodeProcess], first: int, watch: Watch) -> None:
+    def _start_runs(self, nodes: Sequence[NodeProcess], first: int, watch: Watch) -> None:
         """Start every third run through one node, falling back to the other nodes if it is down."""
         with contextlib.ExitStack() as stack:
             clients = [
@@ -141,24 +145,24 @@ class _Demo:
             ]
             order = clients[first:] + clients[:first]
             for number in range(first, self.count, len(nodes)):
-                while watch.live(len(self.started)) >= self.count // LIVE_SHARE:
-                    if self.over.wait(FAST_SECONDS):
+                while watch.live(len(self.started)) >= self.count // LIVE_RUNS_DIVISOR:
+                    if self.stopping.wait(FAST_SECONDS):
                         return
                 self._start_one(order, number)
 
     def _start_one(self, clients: Sequence[Client], number: int) -> None:
-        end = time.monotonic() + PATIENCE_SECONDS
-        name, run_id, given = orders.order(number)
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        name, run_id, run_input = orders.order(number)
         for attempt in itertools.count():
             try:
-                clients[attempt % len(clients)].start_run(name, given, id=run_id)
+                clients[attempt % len(clients)].start_run(name, run_input, id=run_id)
             except Unavailable as error:
-                _check(end, f"run {run_id} cannot be started: {error}")
-                if self.over.wait(TICK_SECONDS):
+                _check_deadline(deadline, f"run {run_id} cannot be started: {error}")
+                if self.stopping.wait(TICK_SECONDS):
                     return
                 continue
             self.started.add(run_id)
-            self.elsewhere += attempt > 0
+            self.rerouted += attempt > 0
             return
 
     def _kill_an_owner(
@@ -175,13 +179,13 @@ class _Demo:
         victim.kill()
         takeover = watch.takeover = Takeover(number, orphans, killed_at)
         settled = sum(view.events for view in views)
-        screen.say(
+        screen.log(
             f"after {settled} events, kill -9 of node {victim.name} (process {pid}), which owned "
             f"{most} of {owned.total()} live runs"
         )
         return victim, takeover, before
 
-    def _until(
+    def _wait_until(
         self,
         nodes: Sequence[NodeProcess],
         watch: Watch,
@@ -189,20 +193,20 @@ class _Demo:
         done: Callable[[list[RunView]], bool],
     ) -> None:
         """Update the screen until ``done`` returns true. Raises `DemoFailed` on timeout or if a node exits."""
-        end = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
             views = watch.runs()
             screen.show(nodes, views)
             if done(views):
                 return
-            for share in self.shares:
-                if share.done():
-                    share.result()  # Re-raises the starter thread's exception, if any.
+            for starter in self.starters:
+                if starter.done():
+                    starter.result()  # Re-raises the starter thread's exception, if any.
             for node in nodes:
                 if not node.killed and node.process is not None and node.process.poll() is not None:
-                    raise DemoFailed(f"node {node.name} ended by itself:\n{node.end_of_log()}")
-            if time.monotonic() > end:
-                raise DemoFailed(_stuck(views, self.count))
+                    raise DemoFailed(f"node {node.name} ended by itself:\n{node.log_tail()}")
+            if time.monotonic() > deadline:
+                raise DemoFailed(_timeout_message(views, self.count))
             time.sleep(TICK_SECONDS)
 
     # -------------------------------------------------------------- verification
@@ -213,13 +217,13 @@ class _Demo:
         histories: dict[str, Mapping[str, HistoryView]] = {}
         for node in nodes:
             with Client(node.url) as client:
-                histories[node.name] = dict(_own_copies(client, sorted(self.started)))
+                histories[node.name] = dict(_local_histories(client, sorted(self.started)))
                 final[node.name] = {view.id: view for view in client.list(limit=self.count)}
             screen.show(nodes, watch.runs())
         return verify(
             Evidence(
                 frozenset(self.started),
-                orders.wrong,
+                orders.check_result,
                 final,
                 watch.results(),
                 watch.contradictions,
@@ -228,18 +232,18 @@ class _Demo:
             )
         )
 
-    def _last_line(self, verdict: Verdict, takeover: Takeover) -> int:
+    def _print_verdict(self, verdict: Verdict, takeover: Takeover) -> int:
         for line in verdict.lines():
             print(f"demo: FAILED: {line}")
         print(
             f"demo: {self.count} runs, 1 owner killed, takeover {_millis(takeover)} ms, "
             f"{len(verdict.lost)} lost, {len(verdict.twice)} settled twice"
         )
-        return 0 if verdict.holds else 1
+        return 0 if verdict.passed else 1
 
 
 @contextlib.contextmanager
-def _set_at_end(event: threading.Event) -> Iterator[None]:
+def _set_on_exit(event: threading.Event) -> Iterator[None]:
     try:
         yield
     finally:
@@ -247,7 +251,7 @@ def _set_at_end(event: threading.Event) -> Iterator[None]:
 
 
 # ------------------------------------------------------------------ helpers
-def _share(views: list[RunView], count: int) -> float:
+def _progress(views: list[RunView], count: int) -> float:
     """Estimate the fraction of all steps that are settled, from the mean length of the finished runs."""
     ended = [view.events for view in views if view.ended]
     if not ended:
@@ -262,20 +266,20 @@ def _taken_over(takeover: Takeover, views: list[RunView], count: int) -> bool:
     return takeover.seconds is not None
 
 
-def _own_copies(client: Client, runs: Sequence[str]) -> Iterator[tuple[str, HistoryView]]:
+def _local_histories(client: Client, runs: Sequence[str]) -> Iterator[tuple[str, HistoryView]]:
     """Yield the node's local history of each run, waiting until it is complete or a timeout expires."""
-    end = time.monotonic() + PATIENCE_SECONDS / 4
+    deadline = time.monotonic() + TIMEOUT_SECONDS / 4
     for run in runs:
         while True:
-            late = time.monotonic() > end
+            timed_out = time.monotonic() > deadline
             try:
                 view = client.history(run, local=True)
             except UnknownRun:
                 view = None
-            if view is not None and (late or isinstance(decode(view.events[-1]), RunEnded)):
+            if view is not None and (timed_out or isinstance(decode(view.events[-1]), RunEnded)):
                 yield run, view
                 break
-            if late:
+            if timed_out:
                 break
             time.sleep(TICK_SECONDS)
 
@@ -292,15 +296,15 @@ def _millis(takeover: Takeover) -> int:
     return round((takeover.seconds or 0) * 1000)
 
 
-def _stuck(views: list[RunView], count: int) -> str:
+def _timeout_message(views: list[RunView], count: int) -> str:
     live = [view for view in views if not view.ended]
     first = live[0] if live else None
-    about = (
+    detail = (
         f"; run {first.id} is {first.status} {first.reason or first.waiting_for}" if first else ""
     )
-    return f"nothing more happens: {len(views) - len(live)} of {count} runs have ended{about}"
+    return f"nothing more happens: {len(views) - len(live)} of {count} runs have ended{detail}"
 
 
-def _check(end: float, problem: str) -> None:
-    if time.monotonic() > end:
+def _check_deadline(deadline: float, problem: str) -> None:
+    if time.monotonic() > deadline:
         raise DemoFailed(problem)

@@ -25,7 +25,7 @@ def order(number: int) -> tuple[str, str, dict[str, Value]]:
     return "order", run_id, {"order": {"id": run_id, "card": "4000-1234", "items": items}}
 
 
-def wrong(run_id: str, result: object) -> str | None:
+def check_result(run_id: str, result: object) -> str | None:
     """Return a description of the problem with a run's result, or None if it is correct."""
     if not isinstance(result, dict):
         return f"its result is {result!r:.60}, not a receipt"

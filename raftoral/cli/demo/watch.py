@@ -38,16 +38,16 @@ class Takeover:
     killed_at: float
     seconds: float | None = None
     first_run: str = ""
-    _before: dict[str, int] = field(default_factory=dict)
+    _baseline: dict[str, int] = field(default_factory=dict)
 
-    def see(self, view: RunView, now: float) -> None:
+    def observe(self, view: RunView, now: float) -> None:
         """Record a view that was received at ``now``."""
         if self.seconds is not None:
             return
-        before = self._before.get(view.id)
-        if view.owner == self.victim or (before is None and view.id in self.runs):
-            self._before[view.id] = max(view.events, before or 0)
-        elif before is not None and view.events > before:
+        baseline = self._baseline.get(view.id)
+        if view.owner == self.victim or (baseline is None and view.id in self.runs):
+            self._baseline[view.id] = max(view.events, baseline or 0)
+        elif baseline is not None and view.events > baseline:
             self.seconds = now - self.killed_at
             self.first_run = view.id
 
@@ -57,15 +57,17 @@ class Watch:
 
     def __init__(self, nodes: Sequence[NodeProcess], limit: int) -> None:
         self.takeover: Takeover | None = None
-        self.pause = SLOW_SECONDS
+        self.interval = SLOW_SECONDS
         self.acknowledged: dict[str, bytes] = {}
         self.contradictions: list[str] = []
         self._limit = limit
         self._seen: dict[str, RunView] = {}
         self._lock = threading.Lock()
-        self._end = threading.Event()
+        self._stop = threading.Event()
         self._threads = [
-            threading.Thread(target=self._ask, args=(node,), name=f"watch-{node.name}", daemon=True)
+            threading.Thread(
+                target=self._poll, args=(node,), name=f"watch-{node.name}", daemon=True
+            )
             for node in nodes
         ]
 
@@ -82,7 +84,7 @@ class Watch:
         trace: TracebackType | None,
     ) -> None:
         """Stop polling."""
-        self._end.set()
+        self._stop.set()
         for thread in self._threads:
             thread.join(2)
 
@@ -101,11 +103,11 @@ class Watch:
         with self._lock:
             return dict(self.acknowledged)
 
-    def see(self, view: RunView, now: float) -> None:
+    def observe(self, view: RunView, now: float) -> None:
         """Record a view that any node returned at ``now``."""
         with self._lock:
             if self.takeover is not None:
-                self.takeover.see(view, now)
+                self.takeover.observe(view, now)
             seen = self._seen.get(view.id)
             if seen is None or (view.epoch, view.events) >= (seen.epoch, seen.events):
                 self._seen[view.id] = view
@@ -114,19 +116,19 @@ class Watch:
                 if self.acknowledged.setdefault(view.id, result) != result:
                     self.contradictions.append(view.id)
 
-    def _ask(self, node: NodeProcess) -> None:
+    def _poll(self, node: NodeProcess) -> None:
         with Client(node.url, timeout=5, patience=0) as client:
-            while not self._end.is_set():
-                begun = time.monotonic()
+            while not self._stop.is_set():
+                started = time.monotonic()
                 if not node.killed:
-                    self._ask_once(client)
-                self._end.wait(max(0.002, begun + self.pause - time.monotonic()))
+                    self._poll_once(client)
+                self._stop.wait(max(0.002, started + self.interval - time.monotonic()))
 
-    def _ask_once(self, client: Client) -> None:
+    def _poll_once(self, client: Client) -> None:
         try:
             views = client.list(limit=self._limit)
         except RaftoralError:
             return  # The node is down or has no leader; the other nodes are polled too.
         now = time.monotonic()
         for view in views:
-            self.see(view, now)
+            self.observe(view, now)

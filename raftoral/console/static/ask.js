@@ -1,19 +1,19 @@
 // Shows confirmation dialogs, and submits forms to the HTTP API as JSON.
 "use strict";
 
-function say(text) {
+function toast(text) {
   $("#said").textContent = text;
   $("#said").classList.add("on");
-  clearTimeout(say.timer);
-  say.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
+  clearTimeout(toast.timer);
+  toast.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
 }
 
 // Returns the response body as text. Throws an Error with the server's message if the request fails.
 async function call(url, body) {
-  const answer = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
+  const response = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
     .catch(() => { throw new Error("The node does not answer. It is safe to try again."); });
-  if (answer.ok) return answer.text();
-  throw new Error((await answer.json().catch(() => null))?.error?.message ?? `The answer was ${answer.status}.`);
+  if (response.ok) return response.text();
+  throw new Error((await response.json().catch(() => null))?.error?.message ?? `The answer was ${response.status}.`);
 }
 
 (() => {
@@ -32,7 +32,7 @@ async function call(url, body) {
   function bodyOf(form) {
     const body = JSON.parse(form.dataset.body ?? "{}"), once = form.dataset.once;
     // The idempotency key is stored on the form, so a second click is deduplicated.
-    if (once) body[once] = form.mark ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
+    if (once) body[once] = form.requestId ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
     for (const field of $$("[data-name]", form).filter(one => one.value)) {
       const [name, ...inner] = field.dataset.name.split("."), value = "text" in field.dataset ? field.value : new Raw(field);
       if (inner.length) body[name][inner.join(".")] = value;
@@ -41,12 +41,12 @@ async function call(url, body) {
     return json(body);
   }
 
-  async function each(form) {
+  async function sendToEach(form) {
     form.runs ??= JSON.parse(await call(form.action)).runs;
     const refused = [];
     for (const [done, run] of form.runs.entries()) {
       if (!dialog.open) return `Stopped after ${done} of ${form.runs.length} runs.`;
-      say(`${done} of ${form.runs.length} runs`);
+      toast(`${done} of ${form.runs.length} runs`);
       await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ generation: run.generation }))
         .catch(error => refused.push(`${run.id}: ${error.message}`));
     }
@@ -54,11 +54,11 @@ async function call(url, body) {
     return `Done for ${form.runs.length} of ${form.runs.length}.`;
   }
 
-  async function one(form) {
-    const text = await call(form.action, bodyOf(form)), answer = JSON.parse(text);
-    if (answer.answered === false) throw new Error("The run has not answered yet. Press again to go on waiting.");
-    if (answer.id) location = `${base}/runs/${encodeURIComponent(answer.id)}`;
-    return answer.answered ? `The run answered ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
+  async function sendOnce(form) {
+    const text = await call(form.action, bodyOf(form)), result = JSON.parse(text);
+    if (result.answered === false) throw new Error("The run has not answered yet. Press again to go on waiting.");
+    if (result.id) location = `${base}/runs/${encodeURIComponent(result.id)}`;
+    return result.answered ? `The run answered ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
   }
 
   async function send(form) {
@@ -67,7 +67,7 @@ async function call(url, body) {
       await call(form.action, bodyOf(form));
       return location.reload();
     }
-    say(await (form.dataset.each ? each(form) : one(form)));
+    toast(await (form.dataset.each ? sendToEach(form) : sendOnce(form)));
     form.inert = true; // Its idempotency key is used up, so a resubmission with other values would be ignored.
     dialog.close();
     await live.refresh(true);

@@ -17,7 +17,7 @@ const live = (() => {
   }
 
   // Defer the update of an element that is hovered, selected, expanded or being edited.
-  function isHeld(old, fresh) {
+  function isInUse(old, fresh) {
     const links = one => $$("a", one).map(link => link.getAttribute("href")).join();
     const shifts = "shifts" in old.dataset && links(old) !== links(fresh);
     if (shifts && $("main :is(a, button):is(:hover, :focus-visible)")) return true;
@@ -32,7 +32,7 @@ const live = (() => {
     for (const old of $$("[data-live]")) {
       const fresh = newest.getElementById(old.id);
       if (old.tagName === "TR") old.classList.toggle("gone", !fresh);
-      if (!fresh || known.get(old.id) === fresh.outerHTML || (!force && isHeld(old, fresh))) continue;
+      if (!fresh || known.get(old.id) === fresh.outerHTML || (!force && isInUse(old, fresh))) continue;
       known.set(old.id, fresh.outerHTML);
       const copy = fresh.cloneNode(true), focus = [old, ...$$(FOCUSABLE, old)].indexOf(document.activeElement);
       old.replaceWith(copy);
@@ -43,7 +43,7 @@ const live = (() => {
     if (address().href !== before) listen();
   }
 
-  function take(text, force) {
+  function applyPage(text, force) {
     clearTimeout(warning);
     warning = undefined;
     $("#offline").hidden = true;
@@ -52,9 +52,9 @@ const live = (() => {
   }
 
   async function refresh(force) {
-    const answer = await fetch(address(), { headers: force ? { "x-raftoral-fresh": "1" } : {} }).catch(() => null);
-    if (answer?.status === 401) location.reload();
-    if (answer?.ok) take(await answer.text(), force);
+    const response = await fetch(address(), { headers: force ? { "x-raftoral-fresh": "1" } : {} }).catch(() => null);
+    if (response?.status === 401) location.reload();
+    if (response?.ok) applyPage(await response.text(), force);
   }
 
   function listen() {
@@ -62,7 +62,7 @@ const live = (() => {
     clearTimeout(timer);
     if (document.hidden) return;
     stream = new EventSource(address());
-    stream.addEventListener("page", event => take(JSON.parse(event.data)));
+    stream.addEventListener("page", event => applyPage(JSON.parse(event.data)));
     stream.onerror = () => {
       const isRefused = stream.readyState === EventSource.CLOSED;
       stream.close();

@@ -7,10 +7,10 @@
 
   function make(tag, attributes = {}, ...children) {
     const isShape = ["svg", "g", "rect", "circle", "text"].includes(tag);
-    const made = isShape ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
-    Object.entries(attributes).forEach(([name, value]) => made.setAttribute(name, value));
-    made.append(...children);
-    return made;
+    const element = isShape ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+    Object.entries(attributes).forEach(([name, value]) => element.setAttribute(name, value));
+    element.append(...children);
+    return element;
   }
 
   // ---------------------------------------------------------------- the diagram
@@ -82,9 +82,9 @@
   }
 
   // ---------------------------------------------------------------- the slider
-  const WINDOW = 50, REST_MS = 60;
+  const WINDOW = 50, DEBOUNCE_MS = 60;
   const slider = $("#at"), url = $("#replay").dataset.stops;
-  let windows = new Map(), replay, resting, playing;
+  let windows = new Map(), replay, debounceTimer, playing;
 
   function showValues(stop) {
     $("#values").replaceChildren(...stop.branches.flatMap((branch, n) => [
@@ -116,29 +116,29 @@
   }
 
   async function load(first) {
-    const mine = windows;
-    if (!mine.has(first)) mine.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
+    const cache = windows;
+    if (!cache.has(first)) cache.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
     try {
-      const found = await mine.get(first), stop = found.stops.find(one => one.position === +slider.value);
-      if (mine !== windows || !stop) return; // Stale response: the slider or the run has changed.
+      const found = await cache.get(first), stop = found.stops.find(one => one.position === +slider.value);
+      if (cache !== windows || !stop) return; // Stale response: the slider or the run has changed.
       replay = found;
       show(stop);
     } catch (error) {
-      mine.delete(first);
-      say(error.message);
+      cache.delete(first);
+      toast(error.message);
     }
   }
 
   // Debounce fetching windows of events, so that dragging across 10,000 events sends few requests.
-  function go(at, restMs = 0) {
+  function go(at, delayMs = 0) {
     slider.value = at;
-    const first = slider.value - (slider.value - 1) % WINDOW, isHere = windows.has(first);
-    if (isHere) load(first);
-    clearTimeout(resting);
-    resting = setTimeout(() => {
+    const first = slider.value - (slider.value - 1) % WINDOW, isCached = windows.has(first);
+    if (isCached) load(first);
+    clearTimeout(debounceTimer);
+    debounceTimer = setTimeout(() => {
       history.replaceState(null, "", slider.value === slider.max ? location.pathname : `?at=${slider.value}`);
-      if (!isHere) load(first);
-    }, restMs);
+      if (!isCached) load(first);
+    }, delayMs);
   }
 
   const nextFailure = () => replay.failures[replay.failures.indexOf(+slider.value) + 1] ?? replay.failures[0];
@@ -149,7 +149,7 @@
     if (on) playing = setInterval(() => slider.value === slider.max ? play(false) : go(+slider.value + 1), 700);
   }
 
-  slider.oninput = () => go(slider.value, REST_MS);
+  slider.oninput = () => go(slider.value, DEBOUNCE_MS);
   $("#play").onclick = () => play($("#play").ariaPressed !== "true");
   $("#failure").onclick = () => go(nextFailure());
   $$("[data-go]").forEach(button => { button.onclick = () => go(+slider.value + +button.dataset.go); });
@@ -162,12 +162,12 @@
       call(`${url}?first=${slider.value}&whole=1`).then(text => {
         const [stop] = JSON.parse(text).stops;
         if (stop.position === +slider.value) showValues({ ...stop, whole: true });
-      }, error => say(error.message));
+      }, error => toast(error.message));
     }
   });
   addEventListener("keydown", event => {
     const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-    if (by && !event.altKey && !event.target.closest("input, select, dialog, [role=group]")) go(+slider.value + by, REST_MS);
+    if (by && !event.altKey && !event.target.closest("input, select, dialog, [role=group]")) go(+slider.value + by, DEBOUNCE_MS);
   });
   document.addEventListener("live:steps", () => {
     const follows = slider.value === slider.max;
