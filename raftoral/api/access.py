@@ -58,7 +58,7 @@ class Caller(NamedTuple):
         """Raise `Forbidden` unless the caller has all of the space-separated ``scopes``."""
         if missing := [each for each in scopes.split() if each not in self.scopes]:
             raise errors.Forbidden(
-                f"this needs the scope {' and '.join(missing)}; {self.name} has {', '.join(self.scopes)}"
+                f"this request needs the scope {' and '.join(missing)}; {self.name} has {', '.join(self.scopes)}"
             )
 
     def check_filter(self, where: str) -> None:
@@ -114,8 +114,9 @@ async def authenticate(node: Served, token: str | None, peer: Peer) -> Caller:
     if peer.trusted:
         return Caller(peer.trusted, SCOPES)
     raise errors.Unauthenticated(
-        "this needs a token: `Authorization: Bearer TOKEN`, or RAFTORAL_TOKEN for commands and clients. Make one with "
-        "`raftoral tokens create --scope all --node DATA_FOLDER` on the node's machine, or start it with `--trust user`"
+        "this request needs a token: `Authorization: Bearer TOKEN`, or RAFTORAL_TOKEN for commands and clients. "
+        "Create one with `raftoral tokens create --scope all --node DATA_FOLDER` on the node's machine, "
+        "or start the node with `--trust user`"
     )
 
 
@@ -139,7 +140,7 @@ def _caller_from_certificate(certificate: dict[str, Any]) -> Caller:
     the Raft log anyway.
     """
     if ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
-        raise errors.Unauthenticated("the certificate has expired since this connection was made")
+        raise errors.Unauthenticated("the certificate has expired since this connection was opened")
     subject = [pair for part in certificate.get("subject", ()) for pair in part]
     is_node = node_of(
         value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"

@@ -144,7 +144,7 @@ async def _respond(
         if (event := request.app.state.stopping) is None or not event.is_set():
             raise
         return error_response(
-            NodeStopped("this node stops; ask again, or ask another node"), operation
+            NodeStopped("this node is stopping; retry, or use another node"), operation
         )
     except ClientDisconnect:
         return Response(status_code=400)  # Never delivered.
@@ -179,7 +179,9 @@ async def _openapi(node: Served, request: Request) -> Response:
 async def _no_such_path(_request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     if error.status_code == 405:
-        message = "this path does not support this method; /openapi.json lists those it has"
+        message = (
+            "this path does not support this method; /openapi.json lists the supported methods"
+        )
         return refusal(405, "method_not_allowed", message, error.headers)
     return refusal(
         error.status_code, "not_found", "this path does not exist; /openapi.json lists all paths"

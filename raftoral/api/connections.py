@@ -53,7 +53,9 @@ class ConnectionLimiter:
         """Return a raw 503 response if the connections, including the new one, exceed the limit; else None."""
         if count + len(self.handshakes) <= self._limit:
             return None
-        reason = f"this node has {self._limit} HTTP connections, and takes no more; try again later"
+        reason = (
+            f"this node has reached its limit of {self._limit} HTTP connections; try again later"
+        )
         self.log_refusal(reason)
         body = to_json({"error": {"code": "unavailable", "message": reason}})
         return (
@@ -79,7 +81,7 @@ class ConnectionLimiter:
         now = self._clock()
         if now >= self._next_log_at:
             log.warning(
-                "refused %d HTTP connections, the last one because: %s", self._refused, reason
+                "refused %d HTTP connections, most recently because: %s", self._refused, reason
             )
             self._refused, self._next_log_at = 0, now + LOG_INTERVAL_SECONDS
 
@@ -143,7 +145,7 @@ class Https:
             if self._watched.changed():
                 self._context = https_context(self._files)
         except UsageError as error:
-            log.warning("the API goes on with its old certificate: %s", error)
+            log.warning("the API keeps using its old certificate: %s", error)
         return self._context
 
 
@@ -182,7 +184,7 @@ class Handshake(asyncio.Protocol):
                 ssl_handshake_timeout=REQUEST_SECONDS,
             )
         except OSError as error:
-            self._limiter.log_refusal(f"TLS fails: {error}")
+            self._limiter.log_refusal(f"TLS handshake failed: {error}")
             return
         if secured is not None and not plain.is_closing():
             secured.set_protocol(self._http)

@@ -171,7 +171,7 @@ class Console:
                     *args, **kwargs
                 ), time.monotonic() - started
         except TimeoutError:
-            raise LimitExceeded("this takes too long; choose a workflow or a status") from None
+            raise LimitExceeded("the query timed out; filter by workflow or status") from None
 
     async def asset(self, request: Request) -> Response:
         """Return a static file. Pages add a digest to its URL, so browsers may cache it."""

@@ -255,7 +255,7 @@ class BlockingNode(BlockingCalls):
                 raise NodeStopped(
                     "this node is not running; use it inside `with BlockingNode(...)`"
                 )
-            raise UsageError("an async activity must not block its loop: use a `Node` there")
+            raise UsageError("an async activity must not block its event loop; use a `Node` there")
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     schemas = blocking(Node.schemas)

@@ -64,7 +64,7 @@ class Endpoint:
         name = spec.body if fields else "EmptyRequest"
         if name not in _bodies:
             _bodies[name] = make_dataclass(name, fields, kw_only=True)
-            _bodies[name].__doc__ = f"The body of a request; see the operation `{self.name}`."
+            _bodies[name].__doc__ = f"The request body of the operation `{self.name}`."
         return _bodies[name]
 
 
@@ -88,7 +88,7 @@ def _endpoint(kind: type[Call]) -> Endpoint:
     )
 
 
-_LIVE: Final = "Check whether the process runs, also while it waits."
+_LIVE: Final = "Check whether the process is alive, even if the node is not ready."
 _READY: Final = "Check whether this node can serve requests."
 
 ENDPOINTS: Final = (

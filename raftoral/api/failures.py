@@ -91,5 +91,5 @@ def problem_of(error: Exception, operation: str) -> dict[str, Any]:
     if isinstance(error, errors.RaftoralError):
         return errors.to_fields(error)
     log.error("%s failed unexpectedly", operation, exc_info=error)
-    message = "an unexpected error happened on the node; its log has the details"
+    message = "an unexpected error occurred on the node; its log has the details"
     return {"code": "internal", "message": message}

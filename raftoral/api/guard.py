@@ -88,4 +88,4 @@ class Guard:
 
 def too_large() -> str:
     """Return the message for a body that is too large."""
-    return f"the body is larger than {BODY_BYTES_MAX:,} bytes, the limit of a request"
+    return f"the body is larger than {BODY_BYTES_MAX:,} bytes, the limit for a request"

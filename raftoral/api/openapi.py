@@ -110,7 +110,7 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
         "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
         "responses": {
             "200": _response(endpoint, schemas[endpoint.response]),
-            "default": _content("What went wrong.", schemas[responses.ErrorResponse]),
+            "default": _content("An error.", schemas[responses.ErrorResponse]),
         },
     }
     if endpoint.description:
@@ -127,10 +127,12 @@ def _response(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
     if endpoint.response is bytes:
         return _content("The file.", {}, "application/octet-stream")
     if endpoint.response is str:
-        return _content("The text.", schema, "text/plain")
+        return _content("Plain text.", schema, "text/plain")
     if not endpoint.stream:
-        return _content("The answer.", schema)
-    return _content("Server-sent events with these bodies.", schema, "text/event-stream")
+        return _content("The result.", schema)
+    return _content(
+        "A stream of server-sent events whose data has this schema.", schema, "text/event-stream"
+    )
 
 
 def _in_path(endpoint: Endpoint) -> list[dict[str, Any]]:

@@ -145,6 +145,6 @@ _INTERRUPTED: Final = Message(
     "error",
     {
         "code": NodeStopped.code,
-        "message": "this stream ends before the run does; connect again to continue",
+        "message": "the stream was closed before the run ended; reconnect to continue",
     },
 ).encode()

@@ -113,7 +113,7 @@ class Holder:
         self.stream = self._remote.stream
         self.node = 0
         """The node's id."""
-        self.waiting = "it does not answer yet"
+        self.waiting = "it is not responding yet"
         """The reason why the holder cannot serve requests; empty if it can."""
 
     async def is_ready(self) -> bool:
@@ -219,13 +219,13 @@ class SharedNode(node.Node):
                 self.url, self._forwards = holder.url, True
                 self._successor = asyncio.create_task(self._take_over(), name="raftoral-successor")
                 return
-            reason = f"process {other.process} has its data folder, and {holder.waiting}"
+            reason = f"process {other.process} holds its data folder, and {holder.waiting}"
             waited = time.monotonic() - started
             if not can_open() and waited > RETRY_TIMEOUT_S:
                 raise Unavailable(f"this process has no node: {reason}")
             if waited > log_after_s:
                 log_after_s *= 10
-                log.warning("this process waits: %s", reason)
+                log.warning("this process is waiting: %s", reason)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _connect(self) -> None:
@@ -358,7 +358,7 @@ class SharedNode(node.Node):
         `NodeRemoved` means that the node was removed from its cluster.
         """
         if self.role == "client":
-            raise UsageError("a client has no node of its own that could fail")
+            raise UsageError("failed() is not available on a client, which has no node of its own")
         if self._successor is not None:
             await asyncio.shield(self._successor)
         return await super().failed()
@@ -392,6 +392,6 @@ class SharedNode(node.Node):
                     raise DefinitionRefused(reason)
                 return view
         raise UsageError(
-            f"{workflow.name} version {workflow.version} is not in the process that runs the workflows; register "
-            "it before the start, in every process"
+            f"{workflow.name} version {workflow.version} is not registered in the process that is the node; register "
+            "it in every process before starting the node"
         )

@@ -19,7 +19,7 @@ GRACE_S = 1.0
 """How long a stopping node's process waits for cancelled activities before it exits anyway."""
 
 CUT_OFF_MESSAGE = (
-    "raftoral: the stop took longer than its grace; activities that still run are cut off"
+    "raftoral: the stop grace period has expired; activities that are still running are cut off"
 )
 
 
@@ -147,7 +147,9 @@ def _report_unexpected(error: Exception) -> int:
 
     from raftoral.cli.options import print_error
 
-    print_error(f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows where)")
+    print_error(
+        f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows the traceback)"
+    )
     if os.environ.get("RAFTORAL_LOG", "").lower() == "debug":
         traceback.print_exception(error)
     return 1

@@ -64,7 +64,7 @@ def amend(
                 f"{definition} is amended; {count} live runs continue with the new code{condition}"
             )
     if not changed:
-        print("nothing to change: this code is deployed already")
+        print("nothing to change: this code is already deployed")
 
 
 def _read_workflows(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:
@@ -98,10 +98,10 @@ def _count_compatible(http: Client, code: Any, definition: Definition, *, other_
         for shape in incompatible:
             print(f"  keep the old code: {shape.line()}")
     elif incompatible:
-        print_error(f"run {incompatible[0].example} does not fit the new code:")
+        print_error(f"run {incompatible[0].example} is incompatible with the new code:")
         print_error("\n".join(f"  {line}".rstrip() for line in incompatible[0].divergence))
         fail(
-            f"{sum(shape.runs for shape in incompatible)} of {live} live runs of {definition} do not fit the new code, "
-            "so nothing is changed; deploy it as a new version for new runs"
+            f"{sum(shape.runs for shape in incompatible)} of {live} live runs of {definition} "
+            "are incompatible with the new code, so nothing was changed; deploy it as a new version for new runs"
         )
     return live - sum(shape.runs for shape in incompatible)

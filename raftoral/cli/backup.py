@@ -20,16 +20,20 @@ if TYPE_CHECKING:
     from raftoral.storage.backup import BackupReader
     from raftoral.storage.base import Identity
 
-File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")]
+File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
 NewData = Annotated[
-    Path, typer.Option("--data", metavar="DIR", help="The new node's data folder; it must be free.")
+    Path,
+    typer.Option(
+        "--data", metavar="DIR", help="The new node's data folder; it must be empty or absent."
+    ),
 ]
 Name = Annotated[
-    str, typer.Option("--name", help="The new node's name; with TLS, that of its certificate.")
+    str,
+    typer.Option("--name", help="The new node's name; with TLS, it must match the certificate."),
 ]
 
 _PARKING_NOTICE = (
-    "{} park before their next at_most_once step, which may have been done already; "
+    "{} park before their next at_most_once step, because it may already have run; "
     "`raftoral attention` lists them, and `raftoral resume RUN` runs the step"
 )
 
@@ -47,7 +51,9 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
         try:
             descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
-            refuse(f"{file} exists already, and a backup replaces no file; choose another name")
+            refuse(
+                f"{file} already exists, and a backup never overwrites a file; choose another name"
+            )
         except OSError as error:
             refuse(f"cannot write {file}: {error.strerror}")
         try:
@@ -192,22 +198,22 @@ def recover(
     except OSError as error:
         fail(f"cannot rename {data}: {error.strerror}; the new data folder is {recovered}")
     if not all(each.is_complete for each in recovery.found if each.group):
-        print(_PARKING_NOTICE.format("Live runs of groups with losses"))
-    print(f"{old} is the old data folder; delete it when all is well")
+        print(_PARKING_NOTICE.format("Live runs in groups that may have lost data"))
+    print(f"{old} is the old data folder; delete it once the new cluster works")
     _print_next_steps(data, identity)
 
 
 def _describe_group(found: Found) -> str:
     """Return a line that describes what survived of a group and what may be lost."""
     if found.folder is None:
-        return f"group {found.group}: no folder has it, so ALL ITS RUNS ARE LOST"
+        return f"group {found.group}: not found in any data folder, so ALL ITS RUNS ARE LOST"
     summary = (
         f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "
     )
     summary += f"{found.copies} of {found.voters} copies, the newest from {found.folder}"
     if found.is_complete:
         return f"{summary}; nothing is lost"
-    return f"{summary}; what the lost nodes have stored since {_format_time(found.at)} IS LOST"
+    return f"{summary}; anything that the lost nodes stored since {_format_time(found.at)} IS LOST"
 
 
 def _print_next_steps(data: Path, identity: Identity) -> None:

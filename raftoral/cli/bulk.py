@@ -39,7 +39,7 @@ CONCURRENCY: Final = 8
 
 def count(
     by: Annotated[
-        str, typer.Option("--by", help="Any of workflow, version, and status or step.")
+        str, typer.Option("--by", help="Fields to group by: workflow, version, and status or step.")
     ] = "workflow,status",
     where: Where = "",
     node: Url = DEFAULT_URL,
@@ -97,9 +97,11 @@ def signal(
     where: Where,
     request: Annotated[
         str,
-        typer.Option("--id", help="A run gets the signal with this id once, so you can repeat it."),
+        typer.Option("--id", help="An idempotency key: each run receives the signal only once."),
     ],
-    payload: Annotated[str, typer.Option("--payload", metavar="JSON", help="Or @FILE.")] = "null",
+    payload: Annotated[
+        str, typer.Option("--payload", metavar="JSON", help="The value to send, or @FILE.")
+    ] = "null",
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
@@ -120,7 +122,9 @@ def signal(
 @app.command()
 def migrate(
     where: Where,
-    version: Annotated[int, typer.Option("--to", min=1, metavar="VERSION")],
+    version: Annotated[
+        int, typer.Option("--to", min=1, metavar="VERSION", help="The version to migrate to.")
+    ],
     other_undo: AllowChangedCompensations = False,
     yes: Yes = False,
     dry_run: DryRun = False,
@@ -177,7 +181,7 @@ def _apply_to_matching(
         for kind, number in Counter(kinds).most_common():
             render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
         print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}")
-        if dry_run or not runs or not (yes or typer.confirm("Go on?", abort=True, err=True)):
+        if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
             return
         pool = ThreadPoolExecutor(CONCURRENCY)
         try:
@@ -188,5 +192,5 @@ def _apply_to_matching(
             pool.shutdown(cancel_futures=True)
     for each in failures:
         print_error(each)
-    print(f"{len(runs) - len(failures):,} done, {len(failures):,} not")
+    print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
     raise typer.Exit(1 if failures else 0)

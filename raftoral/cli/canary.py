@@ -35,7 +35,7 @@ Share = Annotated[
         "--percent",
         parser=_parse_share,
         metavar="PERCENT",
-        help="The share of the new runs; the others take the active version before it.",
+        help="The share of new runs for this version; the rest use the previous active version.",
     ),
 ]
 MaxFailed = Annotated[
@@ -44,20 +44,25 @@ MaxFailed = Annotated[
         "--max-failed",
         parser=_parse_percentage,
         metavar="PERCENT",
-        help="The failure limit of a version with a share, such as 5%. Beyond it the cluster rolls back.",
+        help="The failure limit for a canary, such as 5%. Above it, the cluster rolls the version back.",
     ),
 ]
 MinRuns = Annotated[
     int | None,
     typer.Option(
-        "--min-runs", min=1, help="How many runs must end before the limit applies (default: 20)."
+        "--min-runs",
+        min=1,
+        help="How many runs must finish before the limit applies (default: 20).",
     ),
 ]
 
 
 def compare(
     name: Annotated[
-        str, typer.Argument(metavar="NAME[@VERSION]", help="By default its newest version in use.")
+        str,
+        typer.Argument(
+            metavar="NAME[@VERSION]", help="The workflow; by default its newest version in use."
+        ),
     ],
     max_failed: Annotated[
         float | None,
@@ -65,14 +70,14 @@ def compare(
             "--max-failed",
             parser=_parse_percentage,
             metavar="PERCENT",
-            help="Judge by this limit instead of the version's own.",
+            help="Use this failure limit instead of the version's own.",
         ),
     ] = None,
     min_runs: MinRuns = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Compare the runs of a version with those of the previous version.
+    """Compare a version's runs with the previous version's.
 
     Only runs that started after its share was set are counted. Parked runs count as failed. Exit code 0: within
     the failure limit, or no limit is set; 1: above the limit; 5: too few runs to judge.

@@ -100,7 +100,7 @@ def _from_rwf(path: Path) -> list[Candidate] | None:
         print(render_all(compiled.diagnostics, source), file=sys.stderr, end="")
         return None
     if not compiled.units:
-        refuse(f"{path} holds no workflow, so there is nothing to deploy")
+        refuse(f"{path} contains no workflow, so there is nothing to deploy")
     failures = [*failure_messages(compiled)]
     for line in failures:
         print_error(f"{path}: {line}")
@@ -112,7 +112,7 @@ def text_of(path: Path) -> str:
     """Return the source of a `.rwf` file, including its imports. Exits with 2 if it is Python or unreadable."""
     if path.suffix == ".py":
         refuse(
-            f"{path} is Python: such workflows are deployed by the nodes that have the code. "
+            f"{path} is Python: Python workflows are deployed by the nodes that have their code. "
             f"Start them with --app {path}:registry"
         )
     from raftoral.cli.sources import source_of

@@ -58,7 +58,7 @@ def deployer(folder: Dir = Path("certs"), force: Force = False) -> None:
         private, public = create_keys(folder, force=force)
     except UsageError as error:
         refuse(str(error))
-    print(f"private key, for those who may deploy: {private}")
+    print(f"private key, for signing deployments: {private}")
     print(f"next, on each node: raftoral start --deploy-key {public}")
 
 
@@ -71,7 +71,7 @@ def issue(
         typer.Option(
             "--host",
             metavar="HOST",
-            help="A name or address that others --join it by (repeatable, or separated by commas).",
+            help="A host name or address that other nodes use in --join (repeatable, or comma-separated).",
         ),
     ] = None,
     force: Force = False,
@@ -97,7 +97,8 @@ def client_(
         str, typer.Argument(metavar="NAME", help="The holder's name, for the audit log.")
     ],
     scope: Annotated[
-        str, typer.Option("--scope", help="Some of read,values,act,operate,admin; or all.")
+        str,
+        typer.Option("--scope", help="Comma-separated: read, values, act, operate, admin; or all."),
     ],
     folder: Dir = Path("certs"),
     force: Force = False,

@@ -49,7 +49,7 @@ def check(
         typer.Option(
             "--with",
             metavar="FILE.py:NAME",
-            help="Compare with the activities of this application.",
+            help="Check the declared activities against this application.",
         ),
     ] = None,
 ) -> None:
@@ -110,7 +110,7 @@ def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[
     from raftoral.lang.read import read
 
     if source.path == "<stdin>":
-        refuse("--fix changes files, and standard input is none")
+        refuse("--fix rewrites files, so it cannot be used with standard input")
     clean, fixes = mended(source.clean(), lambda text: read(text, load).diagnostics.all())
     if fixes:
         rewrite(Path(source.path), clean.text)
@@ -130,14 +130,14 @@ def _print_text(results: Sequence[Checked]) -> None:
             print(f"{unit.name} version {unit.version}: at most {largest(unit.body)}")
     fixed = sum(one.fixed for one in results)
     if fixed:
-        print(f"{_plural(fixed, 'mistake')} fixed", file=sys.stderr)
+        print(f"{_plural(fixed, 'problem')} fixed", file=sys.stderr)
     severities = [one.severity for checked in results for one in checked.diagnostics]
     errors, warnings = severities.count("error"), severities.count("warning")
     counts = f"{_plural(errors, 'error')}, {_plural(warnings, 'warning')}"
-    outcome = counts if severities else "nothing found"
+    outcome = counts if severities else "no problems found"
     print(f"{_plural(len(results), 'file')} checked: {outcome}", file=sys.stderr)
     if severities:
-        print("what a code means: raftoral explain CODE", file=sys.stderr)
+        print("for details on a code: raftoral explain CODE", file=sys.stderr)
 
 
 def _plural(count: int, noun: str) -> str:

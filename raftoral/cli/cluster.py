@@ -45,7 +45,7 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     for each in view.warnings:
         render.line(f"{each.severity}: {each.text}", sys.stderr)
     if any(each.hint for each in view.warnings):
-        print("`raftoral doctor` says what to do", file=sys.stderr)
+        print("`raftoral doctor` suggests fixes", file=sys.stderr)
 
 
 def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
@@ -71,17 +71,20 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if any(each.severity != "note" for each in view.warnings):
         raise typer.Exit(1)
     if not as_json:
-        print(f"all is well (nodes: {len(view.nodes)}, groups: {len(view.groups)})")
+        print(f"the cluster is healthy (nodes: {len(view.nodes)}, groups: {len(view.groups)})")
 
 
 Why = Annotated[
-    bool, typer.Option("--why", help="Also show the replicas on each node, and what moves next.")
+    bool,
+    typer.Option("--why", help="Also show the replicas on each node, and the next planned move."),
 ]
 
 
 ShowAll = Annotated[
     bool,
-    typer.Option("--all", help="Show every group, not only those that change or have no leader."),
+    typer.Option(
+        "--all", help="Show every group, not only those that are changing or have no leader."
+    ),
 ]
 
 
@@ -99,13 +102,13 @@ def groups(
     _print_groups(view.groups, show_all=show_all)
     if why:
         render.table(
-            ("node", "zone", "places", "state"),
+            ("node", "zone", "replicas", "state"),
             [
                 (
                     f"{n.id} {n.name}".strip(),
                     n.zone,
                     str(sum(n.id in each.meant for each in view.groups if each.id)),
-                    "leaving" if n.leaving else "up" if n.alive else "silent",
+                    "leaving" if n.leaving else "up" if n.alive else "unreachable",
                 )
                 for n in view.nodes
             ],
@@ -114,10 +117,11 @@ def groups(
 
 
 Count = Annotated[
-    int | None, typer.Argument(metavar="[3|5]", help="The new number; five survive two failures.")
+    int | None, typer.Argument(metavar="[3|5]", help="The new number of replicas per group.")
 ]
 NoWait = Annotated[
-    bool, typer.Option("--no-wait", help="Return at once; `raftoral groups` shows the progress.")
+    bool,
+    typer.Option("--no-wait", help="Return immediately; `raftoral groups` shows the progress."),
 ]
 
 
@@ -137,7 +141,7 @@ def replicas(
         while count is not None and not no_wait and (remaining := _count_resizing(view)):
             if remaining != reported:
                 reported = remaining
-                print(f"groups that have yet to change: {remaining}", file=sys.stderr, flush=True)
+                print(f"groups left to resize: {remaining}", file=sys.stderr, flush=True)
             time.sleep(0.5)
             view = http.status()
     from raftoral.cli import render
@@ -194,9 +198,9 @@ def upgrade(finish: Finish = False, node: Url = DEFAULT_URL, as_json: AsJson = F
         return
     render.table(
         ("node", "name", "state", "release"),
-        [(str(n.id), n.name, "up" if n.alive else "not heard", n.release) for n in view.nodes],
+        [(str(n.id), n.name, "up" if n.alive else "unreachable", n.release) for n in view.nodes],
     )
-    print(view.upgrade or "nothing is left to do: all nodes use what their release brought")
+    print(view.upgrade or "nothing to upgrade: all features of the nodes' release are enabled")
 
 
 def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None:
@@ -223,7 +227,7 @@ def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None
                 str(g.id),
                 f"node {g.leader}" if g.leader else "none",
                 str(g.term),
-                f"{g.applied} of {g.commit}" if g.term else "not known",
+                f"{g.applied} of {g.commit}" if g.term else "unknown",
                 _numbers(g.members),
                 _numbers(g.learners),
                 _numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
@@ -236,7 +240,7 @@ def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None
     )
     if healthy:
         known = [each for each in healthy if each.term]
-        where = "" if len(known) == len(healthy) else f" in the {len(known)} that are known"
+        where = "" if len(known) == len(healthy) else f" in the {len(known)} whose state is known"
         live = sum(each.live_runs for each in known)
         print(
             f"{len(healthy)} more groups have all their members, and {live} live runs{where}; "

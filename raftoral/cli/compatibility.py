@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.cli.options import print_error
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Iterator
+    from collections.abc import Hashable, Iterable, Iterator, Sequence
 
     from raftoral.client.clients import Client
     from raftoral.runtime.views import CheckView, HistoryView, RunView, Status
@@ -31,8 +31,8 @@ class Shape(NamedTuple):
     """Runs of one version whose histories have the same sequence of steps, and their replay result.
 
     ``example`` is the id of one of the runs. ``divergence`` describes, as lines, where the code diverges from that
-    run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history replays, but the
-    code would compensate a completed step differently.
+    run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history
+    replays, but the code would compensate a completed step differently.
     """
 
     version: int
@@ -52,7 +52,25 @@ class Shape(NamedTuple):
 
     def line(self) -> str:
         """Return a one-line summary of the runs, and of where the code diverges from their history."""
-        return self.view().summary
+        if not self.divergence:
+            return compatible_line([self])
+        which = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
+        return f"{_subject(self.runs, [self.version], which)} incompatible: {self.divergence[0]}"
+
+
+def compatible_line(compatible: Sequence[Shape]) -> str:
+    """Return one line that summarizes all ``compatible`` shapes, of which there must be at least one."""
+    runs = sum(shape.runs for shape in compatible)
+    versions = sorted({shape.version for shape in compatible})
+    return f"{_subject(runs, versions, compatible[0].example)} compatible"
+
+
+def _subject(runs: int, versions: Sequence[int], example: str) -> str:
+    """Return the start of a sentence about runs: ``2 runs of version 1 (such as o-2) are``."""
+    of = f"version{'s' * (len(versions) > 1)} {', '.join(map(str, versions))}"
+    if runs == 1:
+        return f"1 run of {of} ({example}) is"
+    return f"{runs:,} runs of {of} (such as {example}) are"
 
 
 def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
@@ -94,7 +112,7 @@ def live_histories(
     elapsed = time.monotonic() - started
     if len(batches) < len(runs):
         print_error(
-            f"only one run of each shape was read: {len(batches):,} of {len(runs):,} live runs of {name}"
+            f"sampled {len(batches):,} of {len(runs):,} live runs of {name}, one for each point that runs have reached"
         )
     elif elapsed > REPORT_AFTER_S:
         print_error(f"{len(runs):,} live runs of {name} were replayed in {elapsed:.0f} s")
@@ -117,7 +135,7 @@ def shapes(
 ) -> list[Shape]:
     """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
-    Code that would compensate a completed step differently counts as incompatible, unless ``changes_compensation`` is set.
+    Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
     """
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.watchdog import Watchdog

@@ -24,12 +24,15 @@ _TARGET = typer.Argument(
     help="An exported history (.rhx), a `.rwf` or `.py` file, or the id of a run.",
 )
 On = Annotated[
-    str | None, typer.Option("--on", metavar="FILE|vN", help="Other code to replay it on.")
+    str | None,
+    typer.Option("--on", metavar="FILE|vN", help="Replay the history on this code or version."),
 ]
 App = Annotated[
     str | None,
     typer.Option(
-        "--app", metavar="FILE.py[:NAME]", help="Where Python workflows and activities are."
+        "--app",
+        metavar="FILE.py[:NAME]",
+        help="The application with the Python workflows and activities.",
     ),
 ]
 
@@ -62,14 +65,14 @@ def repl(
     generation: Annotated[
         int | None,
         typer.Option(
-            "--generation", min=0, metavar="N", help="An earlier one of a run that began anew."
+            "--generation", min=0, metavar="N", help="Open an earlier generation of the run."
         ),
     ] = None,
     demo: Annotated[
-        bool, typer.Option("--demo", help="Open a sample run; it needs nothing.")
+        bool, typer.Option("--demo", help="Open a sample run; no node is needed.")
     ] = False,
     lines: Annotated[
-        bool, typer.Option("--lines", help="Line by line like pdb, not the full screen.")
+        bool, typer.Option("--lines", help="Use a line-based prompt like pdb, not the full screen.")
     ] = False,
     node: Url = DEFAULT_URL,
 ) -> None:
@@ -83,7 +86,7 @@ def repl(
     from raftoral_repl.opening import DEMO
 
     if demo and target:
-        refuse("--demo opens a run of its own; leave one of both out")
+        refuse("--demo opens a sample run, so it cannot be combined with a file or run")
     with _session(node, app) as session:
         problem, session.may_deploy = "", True
         try:
@@ -112,7 +115,8 @@ def repl(
 def debug(
     target: Annotated[str, _TARGET],
     script: Annotated[
-        str, typer.Option("--script", metavar="FILE", help="Commands of the debugger; - for stdin.")
+        str,
+        typer.Option("--script", metavar="FILE", help="A file of debugger commands; - for stdin."),
     ],
     on: On = None,
     app: App = None,
@@ -174,9 +178,9 @@ def dap(node: Url = DEFAULT_URL) -> None:
 
 
 def demo(
-    runs: Annotated[int, typer.Option("--runs", min=3, max=600, help="How many runs.")] = 60,
+    runs: Annotated[int, typer.Option("--runs", min=3, max=600, help="The number of runs.")] = 60,
     keep: Annotated[
-        bool, typer.Option("--keep", help="Keep the folder of the cluster and print its path.")
+        bool, typer.Option("--keep", help="Keep the cluster's folder and print its path.")
     ] = False,
     agent: Annotated[
         bool,

@@ -92,7 +92,10 @@ def deploy(
         bool, typer.Option("--dry-run", help="Check everything and deploy nothing.")
     ] = False,
     confirm: Annotated[
-        bool, typer.Option("--confirm", help="Show what was found, and prompt before deploying.")
+        bool,
+        typer.Option(
+            "--confirm", help="Show the results of the checks, and prompt before deploying."
+        ),
     ] = False,
     require: Annotated[
         Require,
@@ -107,7 +110,10 @@ def deploy(
         ),
     ] = False,
     sample: Annotated[
-        bool, typer.Option("--sample", help="Replay one live run of each shape, not all of them.")
+        bool,
+        typer.Option(
+            "--sample", help="Replay only one of the live runs that are at the same point."
+        ),
     ] = False,
     percent: Share = 100,
     max_failed: MaxFailed = None,
@@ -128,9 +134,9 @@ def deploy(
     changed; 5: the outcome is unknown, so repeat the command.
     """
     if max_failed is not None and percent == 100:
-        refuse("--max-failed compares with the version before, so it needs --percent below 100")
+        refuse("--max-failed compares with the previous version, so it needs --percent below 100")
     if min_runs is not None and max_failed is None:
-        refuse("--min-runs belongs to a failure limit; give --max-failed too")
+        refuse("--min-runs applies to a failure limit; add --max-failed")
     candidates = candidates_of(files)
     signature = signature_of(sign, [each.definition for each in candidates]) or bundle_signature(
         files
@@ -193,7 +199,7 @@ def deploy(
         )
     else:
         for view in views:
-            state = "deployed" if view.new else "is deployed already"
+            state = "deployed" if view.new else "is already deployed"
             draft = ", a draft until enough nodes have its code" * (view.state == "draft")
             print(f"{view.name} version {view.version} {state}{draft} ({view.meaning_hash[:12]})")
         for line in hints:
@@ -234,7 +240,7 @@ def _send_deploy(
         raise typer.Exit(1) from None
     except Unavailable as error:
         print_error(
-            f"{error}. So it is not known whether all of this is deployed or nothing; repeat the command"
+            f"{error}. The outcome is unknown: either everything or nothing was deployed. Repeat the command"
         )
         raise typer.Exit(5) from None
 
@@ -271,11 +277,14 @@ def _is_deployed(
         old.text_hash != new.text_hash if new.kind == "rwf" else changes(old, new)
     ):
         unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
-        other = changes(old, new) if new.kind == old.kind == "python" else ""
+        changed = changes(old, new) if new.kind == old.kind == "python" else ""
+        verb = "have" if "` and `" in changed else "has"
         fail(
-            f"{new} is deployed with other code, so nothing is deployed; give this code a new "
+            f"{new} is already deployed with different code, so nothing is deployed; give this code a new "
             "version, or correct the old one with `raftoral amend`"
-            + "".join(f"\n  {line}" for line in unsafe or [f"another {other}"] * bool(other))
+            + "".join(
+                f"\n  {line}" for line in unsafe or [f"{changed} {verb} changed"] * bool(changed)
+            )
         )
     return True
 
@@ -364,7 +373,7 @@ def _check_version(
         report.callers.extend(one.text for one in diffs)
         if any(one.breaks for one in diffs) and not breaking:
             report.wrong.append(
-                f"callers may depend on what version {current.version} has; if the change is meant, add --breaking"
+                f"the change may break callers of version {current.version}; if it is intended, add --breaking"
             )
     if code is None:
         return report
@@ -375,12 +384,12 @@ def _check_version(
     report.ended.extend(shapes(ended_histories(http, definition.name), code, other_undo=True))
     if any(one.changes_compensation for one in live_shapes):
         report.wrong.append(
-            "live runs have steps that it would undo in another way; if the change is meant, add --breaking"
+            "it would compensate completed steps of live runs differently; if that is intended, add --breaking"
         )
     incompatible = sum(one.runs for one in live_shapes if one.divergence)
     if incompatible and all_runs:
         report.wrong.append(
-            f"{incompatible} live runs do not fit it, and --require all says that they must"
+            f"{incompatible} live runs are incompatible, which --require all forbids"
         )
     return report
 
@@ -421,7 +430,7 @@ def _warnings(
         newer = max((number for other, number in given if other == name), default="VERSION")
         yield (
             f"{name} version {version} has live runs, such as {example.id}, and {problem}. Keep it in "
-            f"the Registry, or move them: `raftoral migrate {name} --from {version} --to {newer}`"
+            f"the Registry, or migrate them: `raftoral migrate {name} --from {version} --to {newer}`"
         )
 
 
@@ -434,7 +443,9 @@ def _differences(old: Definition, new: Definition) -> list[Difference]:
     if new.kind == "rwf":
         return differences(decode(old.ir), decode(new.ir))
     before, after = (Interface.of(each).parameters for each in (old, new))
-    removed = [Difference(f"input {name} is gone", True) for name in before if name not in after]
+    removed = [
+        Difference(f"input {name} was removed", True) for name in before if name not in after
+    ]
     return removed + [
         Difference(f"input {name} is new", False) for name in after if name not in before
     ]
@@ -462,6 +473,8 @@ def shape_json(shape: Shape) -> dict[str, object]:
 
 def _report_lines(report: Report) -> Iterator[str]:
     """Yield the lines of a report for the terminal."""
+    from raftoral.cli.compatibility import compatible_line
+
     current = (
         f"new runs take version {report.takes_over_from} now" if report.takes_over_from else "new"
     )
@@ -475,9 +488,13 @@ def _report_lines(report: Report) -> Iterator[str]:
             if why:
                 yield f"             node {node}: {why}"
     for shape in report.shapes:
-        yield f"  live runs  {shape.line()}"
+        if shape.divergence:
+            yield f"  live runs  {shape.line()}"
+    if compatible := [shape for shape in report.shapes if not shape.divergence]:
+        yield f"  live runs  {compatible_line(compatible)}"
     if report.ended:
-        fit = sum(one.runs for one in report.ended if not one.divergence)
-        yield f"  ended runs {fit} of the last {sum(one.runs for one in report.ended)} would have fitted"
+        total = sum(shape.runs for shape in report.ended)
+        replayed = sum(shape.runs for shape in report.ended if not shape.divergence)
+        yield f"  past runs  {replayed} of the last {total} finished runs replay on this code"
     for text in report.wrong:
         yield f"  REFUSED    {text}"

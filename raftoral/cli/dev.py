@@ -34,10 +34,10 @@ def dev(
     rwf_files = [Path(file) for file in files or () if file.endswith(".rwf")]
     apps = [file for file in files or () if not file.endswith(".rwf")]
     if len(apps) > 1:
-        refuse(f"name one Python application, not {' and '.join(apps)}")
+        refuse(f"give only one Python application, not {' and '.join(apps)}")
     for path in (*rwf_files, *(Path(app.partition(":")[0]) for app in apps if ".py" in app)):
         if not path.is_file():
-            refuse(f"there is no file {path}")
+            refuse(f"file {path} not found")
     import asyncio
 
     from raftoral.cli import logs

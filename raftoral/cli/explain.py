@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def explain(
     code: Annotated[
-        str | None, typer.Argument(metavar="[CODE]", help="Such as RWF0201 or RPY03.")
+        str | None, typer.Argument(metavar="[CODE]", help="A code, such as RWF0201 or RPY03.")
     ] = None,
 ) -> None:
     """Explain a diagnostic code of the compiler or linter.
@@ -41,12 +41,13 @@ def explain(
         from raftoral.lang.diagnostics import did_you_mean
 
         hint = did_you_mean(wanted, [*rwf, *python], "`raftoral explain` lists them")
-        refuse(f"there is no code {code}; {hint}")
+        refuse(f"unknown code {code}; {hint}")
 
 
 def _markdown(explanation: Explanation) -> str:
     wrong, right = (f"```python\n{text}\n```" for text in (explanation.wrong, explanation.right))
-    return f"# {explanation.code}: {explanation.title}\n\n{explanation.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"
+    heading = f"# {explanation.code}: {explanation.title}"
+    return f"{heading}\n\n{explanation.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"
 
 
 def _show(text: str) -> None:

@@ -68,7 +68,7 @@ def fmt(
 
 def _summary(count: int, changed: int, broken: int, *, dry: bool) -> str:
     verb = "would be changed" if dry else "changed"
-    words = [f"{changed} {verb}", f"{count - changed - broken} left as they are"]
+    words = [f"{changed} {verb}", f"{count - changed - broken} unchanged"]
     if broken:
         words.append(f"{broken} with errors")
     return f"{count} file{'s' if count != 1 else ''}: {', '.join(words)}"

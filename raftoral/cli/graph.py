@@ -37,16 +37,17 @@ def graph(
         ),
     ] = None,
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", metavar="FILE", help="Where to write it.")
+        Path | None,
+        typer.Option("--output", "-o", metavar="FILE", help="Write to this file, not stdout."),
     ] = None,
 ) -> None:
-    """Draw a workflow as Mermaid text or as an SVG picture.
+    """Draw a workflow as Mermaid text or as an SVG image.
 
     The file must parse; it need not pass every check.
     """
     files = sources([file])
     if len(files) != 1:
-        refuse(f"{file} holds {len(files)} files; name one of them")
+        refuse(f"{file} contains {len(files)} files; name one of them")
     source = files[0].clean()
     selected = _choose(_workflows(source), workflow, file)
     from raftoral.errors import UsageError
@@ -92,7 +93,7 @@ def _choose(workflows: Sequence[ast.WorkflowDef], name: str | None, file: str) -
         refuse(f"there is no workflow in {file}")
     if len(workflows) > 1:
         names = ", ".join(dict.fromkeys(workflow.name.text for workflow in workflows))
-        refuse(f"{file} has several workflows; choose one by --workflow: {names}")
+        refuse(f"{file} has several workflows; choose one with --workflow: {names}")
     return workflows[0]
 
 

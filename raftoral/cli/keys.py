@@ -23,7 +23,7 @@ def create(file: File) -> None:
         create_ring(file)
     except UsageError as error:
         refuse(str(error))
-    print(f"created {file}; keep a copy, apart from data folders and backups")
+    print(f"created {file}; keep a copy, separate from the data folders and backups")
     print(f"next, on each node: raftoral start --encryption {file}")
 
 
@@ -34,14 +34,14 @@ def rotate(file: File) -> None:
         name = rotate_ring(file)
     except UsageError as error:
         refuse(str(error))
-    print(f"added key {name} to {file}; it encrypts once every node has it")
+    print(f"added key {name} to {file}; it will be used once every node has it")
     print(f"next, on each other node, with a copy of {file}: raftoral keys merge ITS_FILE COPY")
 
 
 @app.command()
 def merge(
     file: File,
-    other: Annotated[Path, typer.Argument(metavar="OTHER", help="The file to take keys from.")],
+    other: Annotated[Path, typer.Argument(metavar="OTHER", help="The file to copy keys from.")],
 ) -> None:
     """Add the keys of OTHER to FILE. No key is removed, and a running node needs no restart."""
     try:

@@ -16,6 +16,7 @@ from raftoral.cli.options import (
     client,
     report_success,
 )
+from raftoral.replay.text import visible
 
 
 def cancel(
@@ -107,7 +108,7 @@ def retry(
     run_id: RunIdArgument,
     new_key: Annotated[
         bool,
-        typer.Option("--new-key", help="Give the steps that are attempted again new keys."),
+        typer.Option("--new-key", help="Use new idempotency keys for the retried steps."),
     ] = False,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -119,9 +120,12 @@ def retry(
     compensation.
     """
     with client(node) as http:
-        generation = http.retry(run_id, new_keys=new_key)
+        view = http.show(run_id)
+        generation = http.retry(run_id, generation=view.generation, new_keys=new_key)
+    # A run that was cancelled or terminated, or that failed outside a step, has no failed step.
+    start = f" from step `{visible(view.standing[0].path)}`" if view.standing else ""
     report_success(
-        f"run {run_id} continues, as generation {generation}", as_json, {"generation": generation}
+        f"retrying {run_id}{start} (generation {generation})", as_json, {"generation": generation}
     )
 
 
@@ -133,7 +137,7 @@ def fork(
             "--at",
             min=1,
             metavar="N",
-            help="Keep its first N events; `raftoral history` numbers them.",
+            help="Copy the first N events; `raftoral history` numbers them.",
         ),
     ],
     new_id: Annotated[

@@ -28,12 +28,10 @@ def lint(
         list[str] | None,
         typer.Argument(
             metavar="[PATH|MODULE:NAME]...",
-            help="Files, folders, or a workflow or registry by its name. Default: this folder.",
+            help="Files, folders, or the import name of a workflow or registry. Default: the current folder.",
         ),
     ] = None,
-    output: Annotated[
-        Format, typer.Option("--format", help="For people, for programs, or for code hosts.")
-    ] = Format.TEXT,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
 ) -> None:
     """Check that Python workflows are deterministic.
 
@@ -63,7 +61,7 @@ def _lint_target(target: str) -> Checked:
 
     path = Path(target)
     if path.suffix == ".rwf":
-        refuse(f"{target} is no Python; the compiler checks such files: raftoral deploy {target}")
+        refuse(f"{target} is not Python; check it with: raftoral check {target}")
     if path.exists():
         try:
             checked = check_paths([path])
@@ -78,7 +76,7 @@ def _lint_target(target: str) -> Checked:
         except UsageError as error:
             refuse(str(error))
     else:
-        refuse(f"there is no {target} here; give a file, a folder, or MODULE:NAME")
+        refuse(f"{target} not found; give a file, a folder, or MODULE:NAME")
     cwd = Path.cwd()
     return Checked(
         checked.workflows,
@@ -105,10 +103,10 @@ def _print_text(checked: Checked) -> None:
         print("no workflow was found: nothing is decorated with @workflow(...)", file=sys.stderr)
     summary = f"{_plural(count, 'workflow')} checked"
     if not severities:
-        print(f"{summary}: nothing found")
+        print(f"{summary}: no problems found")
     else:
         print(f"{summary}: {_plural(errors, 'error')}, {_plural(warnings, 'warning')}")
-        print("an example of each code: raftoral explain CODE", file=sys.stderr)
+        print("for details on a code: raftoral explain CODE", file=sys.stderr)
 
 
 def _plural(count: int, noun: str) -> str:

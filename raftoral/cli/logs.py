@@ -75,5 +75,8 @@ def set_up(default: str) -> None:
     logging.getLogger("raftoral").setLevel(level.upper())
     if requested != level:
         logging.getLogger("raftoral").warning(
-            "RAFTORAL_LOG is one of %s, not %r; using %s", ", ".join(LEVELS), requested, default
+            "RAFTORAL_LOG must be one of %s, not %r; using %s",
+            ", ".join(LEVELS),
+            requested,
+            default,
         )

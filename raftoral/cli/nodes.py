@@ -24,18 +24,19 @@ PLAN_POLL_INTERVAL_S: Final = 1.0
 app = typer.Typer(help="List the nodes of the cluster, or remove one.")
 
 NoWait = Annotated[
-    bool, typer.Option("--no-wait", help="Return at once; `raftoral nodes` shows the progress.")
+    bool, typer.Option("--no-wait", help="Return immediately; `raftoral nodes` shows the progress.")
 ]
 Timeout = Annotated[
     float | None,
-    typer.Option("--timeout", min=0, metavar="SECONDS", help="The longest time to wait."),
+    typer.Option("--timeout", min=0, metavar="SECONDS", help="The maximum time to wait."),
 ]
 Grace = Annotated[
     str | None,
     typer.Option(
         "--grace",
-        metavar="SPAN",
-        help="How long its running activities may take to finish, in seconds or such as 10m; an hour by default.",
+        metavar="DURATION",
+        help="How long the node's running activities may take to finish: "
+        "seconds, or a duration such as 10m. Default: 1h.",
     ),
 ]
 
@@ -58,7 +59,7 @@ def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fal
 
 @app.command()
 def remove(
-    which: Annotated[str, typer.Argument(metavar="NODE", help="Its number or name.")],
+    which: Annotated[str, typer.Argument(metavar="NODE", help="The node's id or name.")],
     no_wait: NoWait = False,
     timeout: Timeout = None,
     node: Url = DEFAULT_URL,
@@ -120,7 +121,7 @@ def _await_removal(
         others = [each.http for each in views if each.alive and not each.this and each.http]
         if not others:
             print(
-                f"{label} is leaving the cluster; no other node is known that could show the progress"
+                f"{label} is leaving the cluster; no other node is available to report the progress"
             )
             return
         with client(f"http://{others[0]}") as other:
@@ -139,20 +140,23 @@ def _poll_until_removed(url: str, http: Client, leaving: NodeView, timeout: floa
         view = next((each for each in http.nodes() if each.id == leaving.id), None)
         if view is None:
             return
-        remaining = f"owns {view.owned_runs} runs, is in {len(view.groups)} groups"
+        remaining = f"owns {view.owned_runs} runs and is in {len(view.groups)} groups"
         if remaining != reported:
             reported = remaining
-            print(f"node {view.id} leaves: it {remaining}", flush=True)
+            print(f"node {view.id} is leaving: it {remaining}", flush=True)
         if view.owned_runs and time.monotonic() > next_plan_poll:
             next_plan_poll = time.monotonic() + PLAN_POLL_INTERVAL_S
             lines = http.status().plan.splitlines()
             waits = [line for line in lines if line.startswith(f"node {view.id} waits")]
             if waits and waits != reasons:
                 reasons = waits
-                print(f"{waits[0]}; repeat the command with --grace to change how long", flush=True)
+                print(
+                    f"{waits[0]}; repeat the command with --grace to change the time limit",
+                    flush=True,
+                )
         if deadline is not None and time.monotonic() > deadline:
             fail(
-                f"node {view.id} has not left within {timeout:g} s and continues to leave; "
+                f"node {view.id} has not left within {timeout:g} s and is still leaving; "
                 f"`raftoral nodes --node {url}` shows the progress"
             )
         time.sleep(POLL_INTERVAL_S)
@@ -172,7 +176,7 @@ def table(views: Iterable[NodeView]) -> None:
             "role",
             "groups",
             "owned runs",
-            "clock off",
+            "clock offset",
             "release",
             "disk free",
         ),
@@ -203,5 +207,5 @@ def _print_missing_code(views: Iterable[NodeView]) -> None:
 
 
 def _state(view: NodeView) -> str:
-    state = "up" if view.alive else "not heard"
+    state = "up" if view.alive else "unreachable"
     return state + ", in memory" * view.in_memory + ", leaving" * view.leaving

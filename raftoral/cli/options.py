@@ -46,7 +46,8 @@ Url = Annotated[
         metavar="URL",
         envvar="RAFTORAL_NODE",
         callback=_resolve_node,
-        help="The node's URL or data folder. A single node whose data folder is in the current folder is found automatically.",
+        help="The node's URL or data folder. "
+        "If the current folder contains exactly one node's data folder, that node is used.",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -60,7 +61,9 @@ Request = Annotated[
 AllowChangedCompensations = Annotated[
     bool,
     typer.Option(
-        "--other-undo", help="Accept that completed steps would be compensated differently."
+        "--allow-changed-compensations",
+        "--other-undo",
+        help="Accept new code that would compensate completed steps differently.",
     ),
 ]
 Sign = Annotated[
@@ -73,8 +76,8 @@ Attributes = Annotated[
     list[str] | None,
     typer.Option(
         "--attr",
-        metavar="CELL=JSON",
-        help="Only runs where this searchable cell has this value (repeatable).",
+        metavar="CHECKPOINT=JSON",
+        help="Only runs where this searchable checkpoint has this value (repeatable).",
     ),
 ]
 Where = Annotated[
@@ -82,7 +85,8 @@ Where = Annotated[
     typer.Option(
         "--where",
         metavar="FILTER",
-        help='Only these runs, for example: error == "Timeout" or (age > 2h and cells.total >= 100).',
+        help='Only runs that match, for example: error == "Timeout" or (age > 2h and cells.total >= 100). '
+        "cells.NAME is the searchable checkpoint NAME.",
     ),
 ]
 _KEPT_WHITESPACE = "\n\t"
@@ -195,7 +199,7 @@ def read_json(text: str, option: str) -> Any:
             seen.add(key)
 
     if text == "-" or text.startswith("@"):
-        limit = f"a value may take {VALUE_BYTES_MAX // 1024} KiB"
+        limit = f"the limit for a value is {VALUE_BYTES_MAX // 1024} KiB"
         text = read_text(text.removeprefix("@"), option, limit)
     try:
         value = from_json(text)
@@ -234,7 +238,7 @@ def parse_time(text: str, option: str) -> datetime:
     try:
         at = datetime.fromisoformat(text)
     except ValueError:
-        refuse(f"{option} is an instant such as 2026-11-25T09:00Z, or how long ago, such as 2h")
+        refuse(f"{option} must be a timestamp such as 2026-11-25T09:00Z, or a time ago such as 2h")
     return at if at.tzinfo is not None else at.replace(tzinfo=UTC)
 
 
@@ -246,7 +250,7 @@ def host_port(text: str, option: str) -> tuple[str, int]:
     try:
         _, port = split_address(text)
     except UsageError:
-        refuse(f"{option} is HOST:PORT, such as 127.0.0.1:7480, not {text!r}")
+        refuse(f"{option} must be HOST:PORT, such as 127.0.0.1:7480, not {text!r}")
     return text.rpartition(":")[0], port
 
 
@@ -270,7 +274,7 @@ def _attribute(text: str) -> tuple[str, Any]:
 
     path, equals, value = text.partition("=")
     if not equals or not path:
-        refuse(f"--attr is CELL=JSON, such as status=paid, not {text!r}")
+        refuse(f"--attr must be CHECKPOINT=JSON, such as status=paid, not {text!r}")
     try:
         return path, from_json(value)
     except InvalidInput:

@@ -56,17 +56,29 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
 def set_(
     name: Annotated[str, typer.Argument(metavar="QUEUE", help="The name of a queue.")],
     concurrency: Annotated[
-        str, typer.Option("--concurrency", metavar="N", help="How many calls run at once, or none.")
+        str,
+        typer.Option(
+            "--concurrency", metavar="N", help="The maximum number of concurrent calls, or none."
+        ),
     ] = "",
     rate: Annotated[
         str,
-        typer.Option("--rate", metavar="N", help="How many calls start in each period, or none."),
+        typer.Option(
+            "--rate",
+            metavar="N",
+            help="The maximum number of calls that start per period, or none.",
+        ),
     ] = "",
     per: Annotated[
-        str, typer.Option("--per", metavar="SPAN", help="The period of the rate, such as 1m.")
+        str, typer.Option("--per", metavar="DURATION", help="The period of the rate, such as 1m.")
     ] = "",
     per_key: Annotated[
-        str, typer.Option("--per-key", metavar="N", help="How many run for each key, or none.")
+        str,
+        typer.Option(
+            "--per-key",
+            metavar="N",
+            help="The maximum number of concurrent calls per key, or none.",
+        ),
     ] = "",
     request: Request = None,
     node: Url = DEFAULT_URL,
@@ -89,7 +101,7 @@ def set_(
         if text
     }
     if not changes and not per:
-        refuse("say what to change: --concurrency, --rate, --per or --per-key")
+        refuse("give a limit to change: --concurrency, --rate, --per or --per-key")
     with client(node) as http:
         old = next((view for view in http.queues() if view.name == name), QueueView(name))
         limits = {
@@ -108,7 +120,7 @@ def _parse_limit(option: str, text: str) -> int | None:
     if text == NONE:
         return None
     if not (text.isascii() and text.isdecimal()) or len(text) > 9:
-        refuse(f"{option} is a whole number, or `{NONE}` for no limit, not {text!r:.40}")
+        refuse(f"{option} must be a whole number, or `{NONE}` for no limit, not {text!r:.40}")
     return int(text)
 
 

@@ -41,7 +41,7 @@ async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> Non
         problem = error
     files.add_loaded()
     if problem is not None:
-        print_error(f"{problem}\nThe node starts once you have saved a correction.")
+        print_error(f"{problem}\nThe node will start when you save a fix.")
         await files.changed()
         _restart_process()
     node = Node(
@@ -62,7 +62,7 @@ async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> Non
         finally:
             failure.cancel()
             await asyncio.wait([failure])
-        print(f"{', '.join(file.name for file in code)} changed: the node starts again", flush=True)
+        print(f"{', '.join(file.name for file in code)} changed: restarting the node", flush=True)
         # A synchronous activity cannot be interrupted, and would delay the restart until it finishes.
         asyncio.get_running_loop().call_later(STOP_GRACE_S + GRACE_S, _restart_process)
     _restart_process()

@@ -221,12 +221,12 @@ class DemoScreen:
             self._last = time.monotonic()
             ended = sum(run.ended for run in runs)
             events = sum(run.events for run in runs)
-            self.log(f"{len(runs)} runs, {ended} ended, {events} events settled")
+            self.log(f"{len(runs)} runs, {ended} finished, {events} events settled")
 
     def summary(self, lines: Sequence[tuple[str, str]]) -> None:
         """Stop the live display and print the results."""
         self._close()
-        table(("demo", "found"), lines)
+        table(("demo", "result"), lines)
 
 
 def _demo_display(
@@ -241,8 +241,8 @@ def _demo_display(
     live = Counter(run.owner for run in runs if not run.ended)
     ended = Counter(run.owner for run in runs if run.ended)
     grid = Table(box=SIMPLE_HEAD, pad_edge=False)
-    for name in ("node", "process", "state", "owns", "ended there", ""):
-        grid.add_column(name, justify="right" if name in ("owns", "ended there") else "left")
+    for name in ("node", "process", "state", "owns", "finished", ""):
+        grid.add_column(name, justify="right" if name in ("owns", "finished") else "left")
     for node in nodes:
         state = Text("killed", "bold red") if node.killed else Text("up", "green")
         owned = live[node.number]
@@ -256,7 +256,7 @@ def _demo_display(
         )
     done = sum(ended.values())
     events = sum(run.events for run in runs)
-    line = Text(f"{done} of {count} runs ended, {len(runs)} started, {events} events settled")
+    line = Text(f"{done} of {count} runs finished, {len(runs)} started, {events} events settled")
     bar = Table.grid()
     bar.add_row(ProgressBar(total=count, completed=done, width=60))
     return Group(grid, bar, line)

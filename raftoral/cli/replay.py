@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 def replay(
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE.rhx...", help="From `raftoral history RUN --export FILE`."),
+        typer.Argument(
+            metavar="FILE.rhx...", help="Histories from `raftoral history RUN --export FILE`."
+        ),
     ],
     app: Annotated[
         str | None,
@@ -46,7 +48,7 @@ def replay(
     from raftoral.testing.histories import departure, load
 
     if twice and on is not None:
-        refuse("--twice is for Python workflows; a `.rwf` text has no order that could differ")
+        refuse("--twice is for Python workflows; `.rwf` workflows do not depend on the hash seed")
     results: list[tuple[Path, HistoryView, Divergence | None]] = []
     try:
         registry = None if app is None else load_app(app)
@@ -84,12 +86,15 @@ def _print_text(path: Path, view: HistoryView, divergence: Divergence | None) ->
 
     label = f"{path}: {view.name} version {view.version}, {len(view.events)} events"
     if divergence is None:
-        print(f"{label}: fits")
+        print(f"{label}: compatible")
         return
-    print(f"{label}: does not fit")
+    print(f"{label}: incompatible")
     for line in render(divergence):
         print(f"  {line}".rstrip())
-    print("a changed workflow needs a new version; its old runs stay on theirs", file=sys.stderr)
+    print(
+        "a changed workflow needs a new version; existing runs stay on their version",
+        file=sys.stderr,
+    )
 
 
 def _print_json(results: list[tuple[Path, HistoryView, Divergence | None]]) -> None:
@@ -119,12 +124,14 @@ def replay_check(
         list[str],
         typer.Argument(
             metavar="FILE... HISTORIES/",
-            help="What `raftoral deploy` takes, and a folder with histories (FILE.rhx).",
+            help="The files, as for `raftoral deploy`, then a folder of histories (FILE.rhx).",
         ),
     ],
     fetch: Annotated[
         bool,
-        typer.Option("--fetch", help="First save a live run of each shape there, from --node."),
+        typer.Option(
+            "--fetch", help="First save a sample of the live runs from --node to that folder."
+        ),
     ] = False,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -139,7 +146,7 @@ def replay_check(
 
     *files, folder = paths
     if not files or not Path(folder).is_dir():
-        refuse("name the files first, and then the folder with the histories")
+        refuse("give the files first, then the folder of histories")
     candidates = candidates_of(files)
     names = {each.definition.name for each in candidates}
     if fetch:

@@ -23,13 +23,13 @@ _TASKS: Final = {
         "test": ("testing.run_tests", "Run the tests of `.rwf` files, on a simulated clock."),
         "fmt": ("fmt.fmt", "Format `.rwf` files."),
         "lint": ("lint.lint", "Check that Python workflows are deterministic."),
-        "graph": ("graph.graph", "Draw a workflow as Mermaid text or as an SVG picture."),
+        "graph": ("graph.graph", "Draw a workflow as Mermaid text or as an SVG image."),
         "explain": ("explain.explain", "Explain a diagnostic code of the compiler or linter."),
         "lsp": ("lsp.lsp", "Run the language server on standard input and output."),
     },
     "Deploy": {
         "deploy": ("deploy.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
-        "versions": ("versions.app", "List the versions of workflows, or go back to one."),
+        "versions": ("versions.app", "List the versions of workflows, or manage them."),
         "migrate": ("versions.migrate", "Migrate live runs to a compatible version."),
         "amend": ("amend.amend", "Correct the code of a deployed version."),
         "replay": ("replay.replay", "Check that exported histories replay on current code."),
@@ -59,7 +59,7 @@ _TASKS: Final = {
     },
     "Control runs": {
         "cancel": ("lifecycle.cancel", "Cancel a run; it may clean up first."),
-        "terminate": ("lifecycle.terminate", "Terminate a run at once."),
+        "terminate": ("lifecycle.terminate", "Terminate a run immediately."),
         "pause": ("lifecycle.pause", "Pause a run: it starts no new steps."),
         "resume": ("lifecycle.resume", "Resume a paused run."),
         "retry": ("lifecycle.retry", "Retry a run that failed, was cancelled or was terminated."),
@@ -69,7 +69,7 @@ _TASKS: Final = {
     },
     "Debug": {
         "repl": ("debug.repl", "Try and debug a workflow or a run: step forwards and back."),
-        "debug": ("debug.debug", "Run a script of the debugger, and check what it expects."),
+        "debug": ("debug.debug", "Run a debugger script and check its expectations."),
         "dap": ("debug.dap", "Run the debug adapter on standard input and output."),
     },
     "Run a cluster": {

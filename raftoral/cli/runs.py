@@ -56,7 +56,9 @@ def run(
     policy: Annotated[
         str,
         typer.Option(
-            "--policy", metavar="WHAT", help=f"If a run with this id exists: {', '.join(POLICIES)}."
+            "--policy",
+            metavar="POLICY",
+            help=f"If a run with this id exists: {', '.join(POLICIES)}.",
         ),
     ] = "join",
     queue: Annotated[
@@ -87,9 +89,9 @@ def run(
     """
     value = read_json(input_, "--input")
     if not isinstance(value, (dict, list)):
-        refuse('--input is a JSON object such as {"order_id": "o-1"}, or a list of arguments')
+        refuse('--input must be a JSON object such as {"order_id": "o-1"}, or a list of arguments')
     if policy not in POLICIES:
-        refuse(f"--policy is one of {', '.join(POLICIES)}, not {policy!r}")
+        refuse(f"--policy must be one of {', '.join(POLICIES)}, not {policy!r}")
     chosen: Any = policy
     with client(node) as http:
         started = http.start_run(
@@ -145,7 +147,7 @@ def _print_result(view: RunView, as_json: bool, timeout: float | None) -> None:
 
 def _error_line(view: RunView, fields: str = "") -> str:
     if view.error is None:
-        return "no reason is known"
+        return "unknown error"
     where = f" at {view.error.where}" if view.error.where else ""
     message = f": {view.error.message}" if view.error.message else ""
     return f"{view.error.name}{message}{fields and f' {fields}'}{where}"
@@ -155,7 +157,7 @@ def _status_line(view: RunView) -> str:
     """Return a short description of the run's status, with the reason or what it waits for."""
     detail = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
     if view.unconfirmed:
-        detail = f"{detail or 'as one node knows it'} (may be stale: most nodes do not respond)"
+        detail = f"{detail or 'as seen by one node'} (may be stale: most nodes are not responding)"
     return f"{view.status}, {detail}" if detail else view.status
 
 
@@ -170,7 +172,7 @@ def _attempt_line(view: AttemptView) -> str:
     if view.error:
         words.append(view.error)
     since = f"waiting in queue {view.queue} for" if view.queue else "running for"
-    for ms, when in ((view.running_ms, since), (view.next_ms, "again in")):
+    for ms, when in ((view.running_ms, since), (view.next_ms, "next attempt in")):
         if ms:
             words.append(f"{when} {-(-ms // 1000):,} s")
     if view.heartbeat is not None:
@@ -193,13 +195,15 @@ def list_(
         str | None,
         typer.Option(
             "--since",
-            metavar="INSTANT|SPAN",
+            metavar="TIME|DURATION",
             help="Only runs started at or after this time. 2h means 2 hours ago.",
         ),
     ] = None,
     until: Annotated[
         str | None,
-        typer.Option("--until", metavar="INSTANT|SPAN", help="Only runs started before this time."),
+        typer.Option(
+            "--until", metavar="TIME|DURATION", help="Only runs started before this time."
+        ),
     ] = None,
     attribute: Attributes = None,
     where: Where = "",
@@ -216,7 +220,7 @@ def list_(
     """List runs, newest first."""
     statuses = sorted(set(split_commas(status or ())))
     if unknown := [each for each in statuses if each not in STATUSES]:
-        refuse(f"--status is one of {', '.join(STATUSES)}, not {unknown[0]!r:.60}")
+        refuse(f"--status must be one of {', '.join(STATUSES)}, not {unknown[0]!r:.60}")
     chosen: Any = statuses[0] if len(statuses) == 1 else None
     if len(statuses) > 1:
         either = " or ".join(f'status == "{each}"' for each in statuses)
@@ -312,7 +316,7 @@ def _detail_fields(view: RunView) -> Iterator[tuple[str, str]]:
         yield "generation", str(view.generation)
     yield "history", f"{view.events:,} event{'s' * (view.events != 1)}"
     if view.attributes:
-        yield "attributes", render.json_text(view.attributes)
+        yield "checkpoints", render.json_text(view.attributes)
     if view.owner:
         yield "owner", f"node {view.owner}, in execution group {view.group}"
     if len(view.owners) > 1:
@@ -385,7 +389,7 @@ def _child_history(http: Client, run_id: str, *, local: bool) -> HistoryView | N
     try:
         return history_of(history_json(http, run_id, local=local, generation=None))
     except (UnknownRun, ResultExpired) as error:
-        print_error(f"the export lacks the child {run_id}: {error}")
+        print_error(f"child {run_id} is missing from the export: {error}")
         return None
 
 
@@ -395,7 +399,7 @@ def history(
         bool, typer.Option("--local", help="Read the node's own copy, which may be stale.")
     ] = False,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Continue until the run has ended.")
+        bool, typer.Option("--follow", "-f", help="Keep printing events until the run ends.")
     ] = False,
     generation: Annotated[
         int | None,
@@ -411,7 +415,7 @@ def history(
         typer.Option(
             "--export",
             metavar="FILE.rhx",
-            help="Write it to a file for the debugger and for `raftoral replay`.",
+            help="Write the history to a file for the debugger and for `raftoral replay`.",
         ),
     ] = None,
     node: Url = DEFAULT_URL,
@@ -423,7 +427,7 @@ def history(
 
     if follow:
         if local or export is not None or generation is not None:
-            refuse("--follow goes with none of --local, --generation and --export")
+            refuse("--follow cannot be combined with --local, --generation or --export")
         _follow(node, run_id, as_json)
         return
     with client(node) as http:
@@ -444,7 +448,7 @@ def history(
         except OSError as error:
             fail(f"cannot write {export}: {error.strerror}")
         descendants = len(getattr(view, "below", ()))
-        suffix = f", with the histories of {descendants:,} runs below it" * bool(descendants)
+        suffix = f", with the histories of {descendants:,} descendant runs" * bool(descendants)
         print(f"{len(view.events)} events of run {view.run_id} written to {export}{suffix}")
         return
     render.table(
@@ -454,7 +458,7 @@ def history(
     number = body["events"][0]["fields"]["generation"]
     prefix = f"generation {number}, " if number else ""
     print(
-        f"{view.name} version {view.version}, {prefix}{len(view.events)} events, copy of node "
+        f"{view.name} version {view.version}, {prefix}{len(view.events)} events, read from node "
         f"{view.node}, sha256 {view.sha256}"
     )
 

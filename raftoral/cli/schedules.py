@@ -54,7 +54,7 @@ def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson =
             "next",
             "last",
             "fired",
-            "left out",
+            "skipped",
             "current",
             "last runs",
         ),
@@ -102,21 +102,21 @@ def put(
         typer.Option(
             "--overlap",
             help=f"If the previous run is still live: {', '.join(OVERLAPS)}.",
-            metavar="WHAT",
+            metavar="POLICY",
         ),
     ] = "skip",
     start: Annotated[
         str | None,
-        typer.Option("--start", metavar="INSTANT", help="Start no runs before this time."),
+        typer.Option("--start", metavar="TIME", help="Start no runs before this time."),
     ] = None,
     end: Annotated[
-        str | None, typer.Option("--end", metavar="INSTANT", help="Start no runs after this time.")
+        str | None, typer.Option("--end", metavar="TIME", help="Start no runs after this time.")
     ] = None,
     catch_up: Annotated[
         str | None,
         typer.Option(
             "--catch-up",
-            metavar="SPAN",
+            metavar="DURATION",
             help="Skip missed runs that are older than this. Default: 7d.",
         ),
     ] = None,
@@ -129,9 +129,9 @@ def put(
     """
     value = read_json(input_, "--input")
     if not isinstance(value, (dict, list)):
-        refuse('--input is a JSON object such as {"order_id": "o-1"}, or a list of arguments')
+        refuse('--input must be a JSON object such as {"order_id": "o-1"}, or a list of arguments')
     if overlap not in OVERLAPS:
-        refuse(f"--overlap is one of {', '.join(OVERLAPS)}, not {overlap!r}")
+        refuse(f"--overlap must be one of {', '.join(OVERLAPS)}, not {overlap!r}")
     chosen: Any = overlap
     with client(node) as http, warnings.catch_warnings():
         warnings.filterwarnings("ignore", "schedule ", UserWarning)
@@ -170,7 +170,7 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
         ("input", render.json_text(spec.input)),
         ("when", f"{spec.when} ({spec.zone}), overlap {spec.overlap}"),
         ("next", f"paused: {view.reason}" if view.paused else _timestamp(view.next_at) or "never"),
-        ("fired", f"{view.fired} times, {view.left_out} left out"),
+        ("fired", f"{view.fired} times, {view.left_out} skipped"),
     ]
     for label, at in (("last", view.last_at), ("from", spec.start_at), ("to", spec.end_at)):
         if at:
@@ -180,7 +180,7 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     if view.current:
         lines.append(("current", view.current))
     if view.missed:
-        lines.append(("missed", f"{view.missed} times, whose runs start one after the other"))
+        lines.append(("missed", f"{view.missed} times; their runs start one at a time"))
     if view.waiting_at:
         lines.append(("waiting", f"the run of {_timestamp(view.waiting_at)}"))
     if view.warning:
@@ -222,7 +222,7 @@ def drop(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
 
 @app.command()
 def trigger(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
-    """Start a run of a schedule now, even if another of its runs is live.
+    """Start a run now, even if the schedule has a live run.
 
     Prints the id of the run.
     """
@@ -234,12 +234,12 @@ def trigger(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> N
 @app.command()
 def backfill(
     schedule: Id,
-    start: Annotated[str, typer.Option("--from", metavar="INSTANT", help="The first time.")],
-    end: Annotated[str, typer.Option("--to", metavar="INSTANT", help="The last time.")],
+    start: Annotated[str, typer.Option("--from", metavar="TIME", help="The start of the period.")],
+    end: Annotated[str, typer.Option("--to", metavar="TIME", help="The end of the period.")],
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Start the runs that a schedule would have started in a past period.
+    """Start the runs that were scheduled in a past period.
 
     Prints their ids. Runs that already exist are not started again.
     """

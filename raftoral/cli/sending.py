@@ -33,7 +33,7 @@ def signal(
     payload: Payload = "null",
     signal_id: Annotated[
         str | None,
-        typer.Option("--id", help="A signal that is sent again with the same id is ignored."),
+        typer.Option("--id", help="An idempotency key: a repeated signal with this id is ignored."),
     ] = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -51,7 +51,8 @@ def update(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The update's name.")],
     payload: Payload = "null",
     update_id: Annotated[
-        str | None, typer.Option("--id", help="The run handles an update with the same id once.")
+        str | None,
+        typer.Option("--id", help="An idempotency key: an update with this id is handled once."),
     ] = None,
     timeout: Annotated[
         float | None,
@@ -129,7 +130,7 @@ def fail_(
     """Fail a callback, by its token."""
     fields = read_json(details, "--details")
     if not isinstance(fields, dict):
-        refuse('--details is a JSON object such as {"code": 51}')
+        refuse('--details must be a JSON object such as {"code": 51}')
     from raftoral.errors import WorkflowFailed
 
     with client(node) as http:

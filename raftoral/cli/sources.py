@@ -63,7 +63,7 @@ def _files(path: str) -> Iterator[tuple[str, bytes]]:
         for file in files:
             yield str(file), read_file(file)
     except OSError as error:
-        hint = "; try `-` and give it as standard input" if error.errno == errno.EINVAL else ""
+        hint = "; pass `-` to read it from standard input" if error.errno == errno.EINVAL else ""
         refuse(f"cannot read {error.filename or path}: {error.strerror}{hint}")
 
 

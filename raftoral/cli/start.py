@@ -109,7 +109,7 @@ def start(
         typer.Option(
             "--bootstrap",
             "-b",
-            help="Be the first node of a new cluster, unless --data has one. The default without --join.",
+            help="Bootstrap a new cluster, unless --data already holds one. This is the default without --join.",
         ),
     ] = False,
 ) -> None:
@@ -157,7 +157,9 @@ def config(found: list[Found], as_json: AsJson = False) -> None:
 def _run(found: list[Found]) -> None:
     """Run a node until it receives a signal. Exits with 2 if the settings are invalid."""
     if sys.flags.optimize:
-        refuse("a node does not run under `python -O`: its checks are assertions")
+        refuse(
+            "a node cannot run under `python -O`, which disables the assertions that it relies on"
+        )
     from raftoral.cli import logs
     from raftoral.cli.process import run_until_signal
 

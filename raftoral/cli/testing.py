@@ -81,16 +81,18 @@ def run_tests(
         list[str] | None,
         typer.Argument(
             metavar="[PATH]...",
-            help="`.rwf` files, folders, or - for stdin. Default: this folder.",
+            help="`.rwf` files, folders, or - for stdin. Default: the current folder.",
         ),
     ] = None,
     crash: Annotated[
         Crash | None,
-        typer.Option("--crash", help="Run each test again for each event, with a crash after it."),
+        typer.Option("--crash", help="Repeat each test with a crash after each event."),
     ] = None,
     faults: Annotated[
         Faults | None,
-        typer.Option("--faults", help="Run it again for each failure that each attempt may have."),
+        typer.Option(
+            "--faults", help="Repeat each test with each possible failure of each attempt."
+        ),
     ] = None,
     coverage: Annotated[
         bool,

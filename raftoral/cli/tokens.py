@@ -32,10 +32,11 @@ def tokens(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
 @app.command()
 def create(
     scope: Annotated[
-        str, typer.Option("--scope", help="Some of read,values,act,operate,admin; or all.")
+        str,
+        typer.Option("--scope", help="Comma-separated: read, values, act, operate, admin; or all."),
     ],
     expires: Annotated[
-        str, typer.Option("--expires", metavar="SPAN", help="How long it is valid.")
+        str, typer.Option("--expires", metavar="DURATION", help="How long the token is valid.")
     ] = "90d",
     name: Annotated[str, typer.Option("--name", help="The holder's name, for the audit log.")] = "",
     node: Url = DEFAULT_URL,
@@ -51,7 +52,9 @@ def create(
 
 @app.command()
 def revoke(
-    token: Annotated[str, typer.Argument(metavar="ID", help="As `raftoral tokens` lists it.")],
+    token: Annotated[
+        str, typer.Argument(metavar="ID", help="The token's id, from `raftoral tokens`.")
+    ],
     node: Url = DEFAULT_URL,
 ) -> None:
     """Revoke a token. Exit code 5: some nodes have not confirmed the revocation yet."""

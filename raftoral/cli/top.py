@@ -63,7 +63,7 @@ def _screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
         try:
             yield (last := _screen(http, where))
         except Unavailable as error:
-            yield [(f"What you see is old: {error}", (), []), *last]
+            yield [(f"This data is stale: {error}", (), []), *last]
 
 
 def _screen(http: Client, where: str) -> list[Table]:
@@ -71,8 +71,8 @@ def _screen(http: Client, where: str) -> list[Table]:
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
         (
-            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up (Ctrl-C ends this)",
-            ("severity", "what"),
+            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up (Ctrl-C to quit)",
+            ("severity", "message"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),
         _causes(http.attention(), 8),

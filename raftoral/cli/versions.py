@@ -27,19 +27,20 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.views import DefinitionView
 
-app = typer.Typer(help="List the versions of workflows, or go back to one.")
+app = typer.Typer(help="List the versions of workflows, or manage them.")
 
 Version = Annotated[
     str, typer.Argument(metavar="NAME@VERSION", help="For example order@2.", show_default=False)
 ]
-Note = Annotated[str, typer.Option("--note", help="Why; `raftoral versions` shows it.")]
+Note = Annotated[str, typer.Option("--note", help="The reason; `raftoral versions` shows it.")]
 
 
 @app.callback(invoke_without_command=True)
 def versions(
     context: typer.Context,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Only those of one workflow.")
+        str | None,
+        typer.Option("--name", metavar="NAME", help="Only the versions of this workflow."),
     ] = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -62,11 +63,11 @@ def versions(
                 view.name,
                 str(view.version),
                 view.kind,
-                view.state,
+                _state(view),
                 _share(view),
                 render.timestamp(view.at) if view.at else "",
                 view.by,
-                f"rolled back: {view.rollback}" if view.rollback else view.note,
+                view.rollback or view.note,
                 view.meaning_hash[:12],
             )
             for view in views
@@ -74,10 +75,15 @@ def versions(
     )
 
 
+def _state(view: DefinitionView) -> str:
+    """Return the label for a version's state. A version that the cluster rolled back is stored as retiring."""
+    return "rolled back" if view.rollback and view.state == "retiring" else view.state
+
+
 def _share(view: DefinitionView) -> str:
     if not view.share:
         return ""
-    limit = "" if view.max_failed is None else f", {view.max_failed:g} % may fail"
+    limit = "" if view.max_failed is None else f" (rollback above {view.max_failed:g} % failed)"
     return f"{view.share} %{limit}"
 
 
@@ -101,7 +107,7 @@ def export(
     versions: Annotated[
         list[str], typer.Argument(metavar="NAME@VERSION...", help="For example order@2.")
     ],
-    file: Annotated[Path, typer.Option("--to", metavar="FILE.bundle", help="Where to write it.")],
+    file: Annotated[Path, typer.Option("--to", metavar="FILE.bundle", help="The bundle to write.")],
     sign: Sign = None,
     node: Url = DEFAULT_URL,
 ) -> None:
@@ -112,7 +118,7 @@ def export(
     from raftoral.registry.bundles import SUFFIX, Bundle
 
     if file.suffix != SUFFIX:
-        refuse(f"the name of a bundle ends with {SUFFIX}, unlike {file}")
+        refuse(f"{file}: the name of a bundle must end with {SUFFIX}")
     with client(node) as http:
         definitions = [http.definition(*name_and_version(each)) for each in versions]
     try:
@@ -125,8 +131,8 @@ def export(
 @app.command()
 def diff(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The workflow.")],
-    old: Annotated[int, typer.Argument(metavar="OLD", min=1)],
-    new: Annotated[int, typer.Argument(metavar="NEW", min=1)],
+    old: Annotated[int, typer.Argument(metavar="OLD", min=1, help="The old version.")],
+    new: Annotated[int, typer.Argument(metavar="NEW", min=1, help="The new version.")],
     node: Url = DEFAULT_URL,
 ) -> None:
     """Show how the sources of two versions differ, as a unified diff."""
@@ -210,13 +216,17 @@ def remove(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     A run needs its version for as long as its history is retained.
     """
     _set_state(node, version, "removed", note)
-    print(f"{version} is removed; no other code can get its number")
+    print(f"{version} is removed; its number cannot be reused for other code")
 
 
 def migrate(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The workflow.")],
-    old: Annotated[int, typer.Option("--from", min=1, metavar="VERSION")],
-    new: Annotated[int, typer.Option("--to", min=1, metavar="VERSION")],
+    old: Annotated[
+        int, typer.Option("--from", min=1, metavar="VERSION", help="The runs' current version.")
+    ],
+    new: Annotated[
+        int, typer.Option("--to", min=1, metavar="VERSION", help="The version to migrate to.")
+    ],
     run: Annotated[
         list[str] | None, typer.Option("--run", metavar="ID", help="Only this run; repeatable.")
     ] = None,
@@ -238,7 +248,7 @@ def migrate(
     moved, stayed = 0, 0
     with client(node) as http:
         ids = run or [each.id for each in all_runs(http, LIVE, name=name, version=old, where=where)]
-        for each in render.with_progress(ids, f"moving the runs of {name}", len(ids)):
+        for each in render.with_progress(ids, f"migrating the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)
                 moved += 1

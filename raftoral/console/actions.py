@@ -47,10 +47,10 @@ class Action(NamedTuple):
     each: str = ""
 
 
-_REASON: Final = (Field("reason", "Why? The reason is kept."),)
+_REASON: Final = (Field("reason", "Reason (it is recorded)"),)
 _RETRY: Final = (
-    "goes on from the step that failed, with the same idempotency key. Steps that were compensated are done "
-    "again; the others stay done."
+    "continues from the failed step, with the same idempotency key. Compensated steps are repeated; "
+    "other completed steps are not."
 )
 
 
@@ -76,12 +76,14 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
 def recovery_action(run: RunView) -> Action | None:
     """Return the action that continues a stopped run (retry or resume), or None."""
     if run.ended and run.status != "completed":
-        return _verb(run.id, "retry", "act", f"It {_RETRY}")._replace(
+        return _verb(run.id, "retry", "act", f"The run {_RETRY}")._replace(
             body={"generation": run.generation}
         )
     if run.status == "paused" or (run.status == "parked" and run.owner):
         effect = (
-            "It begins now, before its turn." if run.queue else "It goes on with its next step."
+            "The run skips the queue and starts now."
+            if run.queue
+            else "The run continues with its next step."
         )
         return _verb(run.id, "resume", "act", effect)._replace(once="request")
     return None
@@ -93,27 +95,27 @@ def of_run(run: RunView) -> Iterator[Action]:
         return
     if run.status != "paused" or run.queue:
         yield _with_reason(
-            run.id, "pause", "No step begins until you resume it. Running steps finish."
+            run.id, "pause", "No step starts until you resume the run. Running steps finish."
         )
     for step in run.standing:
         if step.path.startswith("undo/"):
-            effect = f"{step.name} is not tried any more. The run goes on as if it were done."
+            effect = f"{step.name} is no longer retried. The run continues as if it had completed."
             action = _with_reason(run.id, "skip", effect, step.path)
             yield action._replace(label=f"Skip {step.path}", body={"step": step.path})
-    effect = "It stops at the step where it waits, cleans up and compensates."
+    effect = "The run stops at its current step, cleans up and runs its compensations."
     # In a dialog, a plain "Cancel" would be mistaken for "close this dialog".
     yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")
     yield _with_reason(
-        run.id, "terminate", "It ends at once. None of its code runs, so nothing is compensated."
+        run.id,
+        "terminate",
+        "The run ends immediately. None of its code runs, so nothing is compensated.",
     )
 
 
 def fork(run: RunView) -> Action:
     """Return the action that forks a run."""
-    effect = (
-        "A new run begins with the first events of this one, and really does all steps that follow."
-    )
-    fields = Field("position", "How many events", is_text=False), Field("id", "Id of the new run")
+    effect = "A new run starts with the first events of this run. It executes all later steps, with their side effects."
+    fields = Field("position", "Number of events", is_text=False), Field("id", "Id of the new run")
     return _verb(run.id, "fork", "operate", effect, "--at", "N", "--id", "ID")._replace(
         fields=fields
     )
@@ -125,7 +127,7 @@ def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str]
     for kind in () if run.ended else ("signal", "update"):
         awaited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
         for name, schema in (awaited | schemas.get(f"{kind}s", {})).items():
-            effect = f"The run gets the {kind} {name}, once. You cannot take it back."
+            effect = f"The run receives the {kind} {name} once. This cannot be undone."
             action = _verb(run.id, kind, "act", effect, name, "--payload", "JSON")
             fields = _fields(schema, schemas.get("components", {}))
             forms[kind, name] = action._replace(
@@ -171,7 +173,7 @@ def of_cause(cause: CauseView) -> Action | None:
         return None
     number = min(cause.runs, BULK_MAX)
     label = "Retry" if number == 1 else f"Retry {'all ' * (number == cause.runs)}{number:,}"
-    effect = f"{plural(number, 'run')} of {cause.workflow}. Each {_RETRY}"
+    effect = f"{plural(number, 'run')} of {cause.workflow}. Each run {_RETRY}"
     path = f"/v1/runs?limit={number}&where={segment(cause.where)}"
     return Action(
         label, effect, _command("bulk", "retry", "--where", cause.where), "act", path, each="retry"
@@ -209,15 +211,15 @@ def of_schedule(schedule: ScheduleView) -> list[Action]:
             label, effect, _command("schedules", word, schedule.id), "operate", path, **more
         )
 
-    effect = f"A run of {schedule.spec.name} begins now, even if another one is running."
+    effect = f"A run of {schedule.spec.name} starts now, even if another one is running."
     return [
         verb("trigger", "Run now", effect, once="at"),
-        verb("resume", "Resume", "It starts runs again, from now on.", once="request")
+        verb("resume", "Resume", "The schedule starts runs again, from now on.", once="request")
         if schedule.paused
         else verb(
             "pause",
             "Pause",
-            "It starts no runs, and does not catch up later.",
+            "The schedule starts no runs, and does not catch up later.",
             once="request",
             fields=_REASON,
         ),

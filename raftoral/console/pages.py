@@ -198,15 +198,18 @@ def verdict(view: ClusterView, dead: set[int]) -> Why:
         effect = (
             "everything stops"
             if number == len(view.groups)
-            else f"{plural(number, 'group')} cannot go on"
+            else f"{plural(number, 'group')} cannot make progress"
         )
-        explanation = "A group without a majority accepts and begins nothing. It goes on when its nodes are back with their disks."
+        explanation = (
+            "A group without a majority accepts no requests and starts no steps. "
+            "It recovers when its nodes return with their data."
+        )
         return Why("failed", f"Without {lost} {effect}", "", explanation)
     needed = {each for each in up if stopped(up - {each})}
     tolerance = (
-        f"Work stops if {names(needed, 'or')} dies"
+        f"Work stops if {names(needed, 'or')} fails"
         if needed
-        else f"Any one of the {len(up)} nodes may die"
+        else f"The cluster survives the loss of any one of its {len(up)} live nodes"
     )
     if not lost:
         explanation = (
@@ -216,10 +219,13 @@ def verdict(view: ClusterView, dead: set[int]) -> Why:
         )
         return Why("parked" if needed else "completed", tolerance, "", explanation)
     moved = sum(each.owned_runs for each in view.nodes if each.id in dead)
-    explanation = f"{plural(moved, 'run')} would get another owner, who repeats running steps with the same idempotency key. "
+    explanation = (
+        f"{plural(moved, 'run')} would move to a new owner, "
+        "which repeats running steps with the same idempotency key. "
+    )
     return Why(
         "parked",
-        f"Without {lost} everything goes on",
+        f"Without {lost} the cluster keeps working",
         "",
         f"{explanation * bool(dead)}{tolerance}.",
     )

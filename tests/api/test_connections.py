@@ -59,7 +59,9 @@ def test_connections_beyond_the_limit_are_refused_and_few_are_logged(
     with caplog.at_level(logging.WARNING):
         asyncio.run(run())
     (line,) = caplog.messages
-    assert line.startswith("refused 1 HTTP connections, the last one because: this node has 3 HTTP")
+    assert line.startswith(
+        "refused 1 HTTP connections, most recently because: this node has reached its limit of 3 HTTP"
+    )
 
 
 def test_refusals_are_counted_between_two_lines(caplog: pytest.LogCaptureFixture) -> None:

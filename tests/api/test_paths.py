@@ -503,7 +503,7 @@ def test_a_server_that_stops_ends_its_streams() -> None:
 
     assert asyncio.run(main())[-3:-1] == [
         "event: error",
-        'data: {"code":"node_stopped","message":"this stream ends before the run does; connect again to continue"}',
+        'data: {"code":"node_stopped","message":"the stream was closed before the run ended; reconnect to continue"}',
     ]
 
 

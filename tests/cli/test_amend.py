@@ -49,7 +49,7 @@ def test_a_parked_run_goes_on_with_amended_code(
         assert "next      `raftoral amend FILE` corrects its code" in capsys.readouterr().out
         file.write_text(APP.replace('"pay", pay', '"charge", pay'))
         assert main(["amend", f"{file}:registry", "--node", url]) == 1
-        assert "1 of 1 live runs of order version 1 do not fit" in capsys.readouterr().err
+        assert "1 of 1 live runs of order version 1 are incompatible" in capsys.readouterr().err
         file.write_text(APP.replace("PRICES[item]", "PRICES.get(item, 99)"))
         assert main(["amend", f"{file}:registry", "--node", url]) == 0
         assert "1 live runs continue with the new code once" in capsys.readouterr().out

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 import time
 from itertools import count
 from zlib import crc32
@@ -73,6 +74,8 @@ def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     assert "price@2 takes 10 % of the new runs" in said
     assert "checkout@1 always calls price@2" in said
     assert "checkout@1 takes all new runs" in said
+    assert main(["versions"]) == 0
+    assert "10 % (rollback above 5 % failed)" in capsys.readouterr().out
     old, new = ids(False), ids(True)
     assert (ended(node, old, 6), ended(node, new, 3)) == ({1}, {2})
     assert main(["versions", "compare", "price"]) == 5
@@ -94,7 +97,12 @@ def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     found = json.loads(capsys.readouterr().out)
     assert (found["canary"]["failed"], found["baseline"]["completed"]) == (4, 8)
     assert main(["versions"]) == main(["attention"]) == 0
-    assert capsys.readouterr().out.count(why) == 2
+    said = capsys.readouterr().out
+    assert said.count(why) == 2
+    assert re.search(r"^price +2 +rwf +rolled back ", said, re.MULTILINE)
+    assert "retiring" not in said
+    page = httpx.get(f"{node.url}/workflows/price", headers={"x-raftoral-fresh": "1"}).text
+    assert ">rolled back</span>" in page
     assert why in httpx.get(f"{node.url}/", headers={"x-raftoral-fresh": "1"}).text
     assert main(["versions", "retire", "price@2"]) == 0
     assert "checkout@1 still calls price@2" in capsys.readouterr().out

@@ -47,7 +47,7 @@ def test_what_is_right_is_told_with_its_largest_history(capsys: Capture) -> None
     assert main(["check", ORDER]) == 0
     shown = capsys.readouterr()
     assert shown.out.startswith("order version 1: at most ")
-    assert shown.err == "1 file checked: nothing found\n"
+    assert shown.err == "1 file checked: no problems found\n"
 
 
 def test_all_mistakes_are_told_at_once(tmp_path: Path, capsys: Capture) -> None:
@@ -77,7 +77,7 @@ def test_fix_changes_what_can_only_be_meant_so(tmp_path: Path, capsys: Capture) 
         "workflow w version 1 (x: int) {\n  if x == 1 { log 1 } else if y == 2 { log 2 }\n  log 3\n}\n"
     )
     shown = capsys.readouterr()
-    assert "2 mistakes fixed" in shown.err
+    assert "2 problems fixed" in shown.err
     assert "error[RWF0201]: cannot find `y`" in shown.out
 
 
@@ -132,7 +132,7 @@ def test_the_example_fits_its_application(capsys: Capture) -> None:
     ):
         assert main(command) == 0
         shown = capsys.readouterr()
-        assert "checked: nothing found\n" in shown.out + shown.err
+        assert "checked: no problems found\n" in shown.out + shown.err
 
 
 def test_explain_lists_and_shows(capsys: Capture) -> None:
@@ -151,4 +151,4 @@ def test_explain_lists_and_shows(capsys: Capture) -> None:
 def test_an_unknown_code_is_told(capsys: Capture) -> None:
     """A code that does not exist gets the one that was probably meant."""
     assert main(["explain", "RWF021"]) == 2
-    assert "there is no code RWF021; did you mean `RWF0" in capsys.readouterr().err
+    assert "unknown code RWF021; did you mean `RWF0" in capsys.readouterr().err

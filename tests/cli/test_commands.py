@@ -212,17 +212,26 @@ def test_wrong_calls_exit_with_2() -> None:
         (["run", "order", "--input", "3"], "object"),
         (["run", "order", "--input", "@/no/such/file"], "cannot read /no/such/file"),
         (["signal", "r", "paid", "--payload", "{"], "--payload"),
-        (["run", "order", "--policy", "maybe"], "--policy is one of join, reject, retry_failed"),
-        (["list", "--since", "yesterday"], "--since is an instant"),
-        (["list", "--attr", "status"], "--attr is CELL=JSON"),
-        (["history", "r", "--follow", "--local"], "--follow goes with none of"),
+        (
+            ["run", "order", "--policy", "maybe"],
+            "--policy must be one of join, reject, retry_failed",
+        ),
+        (["list", "--since", "yesterday"], "--since must be a timestamp"),
+        (["list", "--attr", "status"], "--attr must be CHECKPOINT=JSON"),
+        (["history", "r", "--follow", "--local"], "--follow cannot be combined with"),
         (["complete", "-", "--payload", "-"], "not both"),
-        (["fail", "t", "--details", "[1]"], "--details is a JSON object"),
-        (["schedules", "put", "s", "w", "--when", "x", "--input", "1"], "--input is a JSON object"),
-        (["schedules", "put", "s", "w", "--when", "x", "--overlap", "no"], "--overlap is one of"),
-        (["schedules", "backfill", "s", "--from", "x", "--to", "1h"], "--from is an instant"),
-        (["queues", "set", "q"], "say what to change"),
-        (["queues", "set", "q", "--rate", "fast"], "--rate is a whole number"),
+        (["fail", "t", "--details", "[1]"], "--details must be a JSON object"),
+        (
+            ["schedules", "put", "s", "w", "--when", "x", "--input", "1"],
+            "--input must be a JSON object",
+        ),
+        (
+            ["schedules", "put", "s", "w", "--when", "x", "--overlap", "no"],
+            "--overlap must be one of",
+        ),
+        (["schedules", "backfill", "s", "--from", "x", "--to", "1h"], "--from must be a timestamp"),
+        (["queues", "set", "q"], "give a limit to change"),
+        (["queues", "set", "q", "--rate", "fast"], "--rate must be a whole number"),
         (["deploy", "/no/such.rwf"], "cannot read /no/such.rwf"),
         (["deploy", "app.py"], "there is no file app.py"),
         (["show", "r", "--node", "ftp://x"], "URL"),
@@ -343,7 +352,10 @@ def test_list_show_status_nodes(served: Served, capsys: pytest.CaptureFixture[st
         (["list"], ["id", "slow v1", "running", "failed"]),
         (["list", "--status", "failed", "--limit", "1"], ["broken v1"]),
         (["show", "s"], ["running, waits for ship", "node 1, in execution group "]),
-        (["show", "s"], ["payments.charge: attempt 4, ConnectionError: refused, again in 8 s"]),
+        (
+            ["show", "s"],
+            ["payments.charge: attempt 4, ConnectionError: refused, next attempt in 8 s"],
+        ),
         (
             ["show", "s"],
             ["ship (all[1]/ship): attempt 2, running for 61 s, last heartbeat {'page'"],
@@ -389,7 +401,7 @@ def test_many_groups_are_summed_up(
         replace(each, member=False, term=0, live_runs=0) for each in many.groups[-20:]
     ]
     assert main(["groups"]) == 0
-    assert "and 20 live runs in the 10 that are known;" in capsys.readouterr().out
+    assert "and 20 live runs in the 10 whose state is known;" in capsys.readouterr().out
 
 
 def test_the_doctor_says_what_is_wrong_and_what_helps(
@@ -397,7 +409,7 @@ def test_the_doctor_says_what_is_wrong_and_what_helps(
 ) -> None:
     """Exit code 1 for an error or a warning and where no node answers; a note alone is no illness."""
     assert main(["doctor"]) == 0
-    assert capsys.readouterr().out == "all is well (nodes: 1, groups: 1)\n"
+    assert capsys.readouterr().out == "the cluster is healthy (nodes: 1, groups: 1)\n"
     note = WarningView("few_nodes", "note", "the cluster has one node", "Start more")
     served.node.warnings = [note]
     assert main(["doctor"]) == 0
@@ -412,7 +424,7 @@ def test_the_doctor_says_what_is_wrong_and_what_helps(
     first = json.loads(capsys.readouterr().out)[0]
     assert (first["code"], first["severity"], first["node"]) == ("node_silent", "warning", 2)
     assert main(["status"]) == 0
-    assert "`raftoral doctor` says what to do" in capsys.readouterr().err
+    assert "`raftoral doctor` suggests fixes" in capsys.readouterr().err
     monkeypatch.setenv("RAFTORAL_NODE", "http://127.0.0.1:1")
     assert main(["doctor"]) == 1
     said = capsys.readouterr().err
@@ -428,7 +440,7 @@ def test_a_removal_is_waited_for_unless_told_otherwise(
     assert main(["nodes", "remove", "b"]) == 0
     assert served.node.removed == ["b"]
     assert capsys.readouterr().out.splitlines() == [
-        "node 2 leaves: it owns 3 runs, is in 1 groups",
+        "node 2 is leaving: it owns 3 runs and is in 1 groups",
         "node 2 (b) has left the cluster",
     ]
     served.node.others, served.node.removed = [other], []
@@ -436,7 +448,7 @@ def test_a_removal_is_waited_for_unless_told_otherwise(
     assert "raftoral nodes` shows the progress" in capsys.readouterr().out
     served.node.looks = 1_000
     assert main(["nodes", "remove", "2", "--timeout", "0"]) == 1
-    assert "has not left within 0 s and continues to leave" in capsys.readouterr().err
+    assert "has not left within 0 s and is still leaving" in capsys.readouterr().err
     assert main(["nodes"]) == 0
     assert "up, leaving" in capsys.readouterr().out
 
@@ -451,7 +463,7 @@ def test_a_removal_that_cannot_be_is_told(
     assert "write --node after `remove`" in capsys.readouterr().err
     assert main(["nodes", "leave"]) == 0
     assert served.node.removed == ["1"]
-    assert "no other node is known that could show the progress" in capsys.readouterr().out
+    assert "no other node is available to report the progress" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("args", [["list"], ["show", "s"], ["history", "s"], ["status"], ["nodes"]])
@@ -473,7 +485,7 @@ def test_history_and_its_export(
     assert main(["history", "o", "--local"]) == 0
     shown = capsys.readouterr().out
     assert "CellSet" in shown
-    assert "copy of node 2" in shown
+    assert "read from node 2" in shown
     assert main(["history", "o", "--export", str(tmp_path / "o.rhx")]) == 0
     assert len(read_rhx((tmp_path / "o.rhx").read_bytes()).events) == 3
     capsys.readouterr()

@@ -43,10 +43,11 @@ SECOND = ORDER.replace("version 1", "version 2")
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingNode]:
-    """A node with both activities, which every command finds, and two live runs of version 1."""
+    """A node with the activities, which every command finds, and two live runs of version 1."""
     registry = Registry()
     for name in ("stock.reserve", "payments.charge"):
         registry.activity(name)(str.upper)
+    registry.activity("fraud.score")(float)  # Fails for a string that is not a number.
     with BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user") as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         node.deploy(ORDER)
@@ -96,11 +97,11 @@ def test_live_runs_are_replayed_on_a_new_version(
     before = SECOND.replace("  signal go()\n", '  signal go()\n  checkpoint status = "new"\n')
     assert deployed(tmp_path, before, options=("--require", "all")) == 1
     shown = capsys.readouterr().out
-    assert "2 runs of version 1, 2 events, such as o-2: do not fit: " in shown
-    assert "2 live runs do not fit it" in shown
+    assert "2 runs of version 1 (such as o-2, 2 events) are incompatible: " in shown
+    assert "2 live runs are incompatible" in shown
     after = SECOND.replace("  await go\n", '  checkpoint status = "reserved"\n  await go\n')
     assert deployed(tmp_path, after, options=("--require", "all", "--dry-run")) == 0
-    assert "such as o-2: fit" in capsys.readouterr().out
+    assert "(such as o-2) are compatible" in capsys.readouterr().out
     assert len(node.definitions()) == 1
     monkeypatch.setattr("sys.stdin", StringIO("n\n"))
     assert deployed(tmp_path, before, options=("--confirm",)) == 1
@@ -109,9 +110,9 @@ def test_live_runs_are_replayed_on_a_new_version(
     assert deployed(tmp_path, before, options=("--note", "shows a status")) == 0
     assert "order version 2 deployed" in capsys.readouterr().out
     assert deployed(tmp_path, after, options=("--dry-run",)) == 1
-    assert "order version 2 is deployed with other code" in capsys.readouterr().err
+    assert "order version 2 is already deployed with different code" in capsys.readouterr().err
     assert deployed(tmp_path, before) == 0
-    assert "order version 2 is deployed already" in capsys.readouterr().out
+    assert "order version 2 is already deployed" in capsys.readouterr().out
     assert node.show(node.start_run("order", ["o-3"], id="o-3").id).version == 2
     assert node.show("o-1").version == 1
 
@@ -256,7 +257,9 @@ def test_python_workflows_are_deployed_like_others(
     assert "crawl version 1 is a draft" in capsys.readouterr().err
     app.write_text(APP.replace('"page"', '"text"'))
     assert main(["deploy", spec]) == 1
-    assert "crawl version 1 is deployed with other code" in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert "crawl version 1 is already deployed with different code" in error
+    assert error.endswith("crawl` has changed\n")
     app.write_text("registry = 1")
     assert main(["deploy", spec]) == 2
     assert "it must be a raftoral.Registry" in capsys.readouterr().err
@@ -277,17 +280,40 @@ def test_histories_are_checked_without_a_cluster(
     assert "--fetch saves some" in capsys.readouterr().err
     assert main([*check, "--fetch"]) == 0
     shown = capsys.readouterr().out
-    assert "order version 2: 1 histories\n  1 run of version 1, 2 events, such as o-" in shown
+    assert "order version 2: 1 histories\n  1 run of version 1 (o-" in shown
+    assert shown.endswith(") is compatible\n")
     assert len([*histories.iterdir()]) == 1
     file.write_text(SECOND.replace("compute place", "compute shelf"))
     assert main(check) == 1
-    assert "does not fit: " in capsys.readouterr().out
+    assert ", 2 events) is incompatible: " in capsys.readouterr().out
     assert deployed(tmp_path, SECOND, options=("--sample", "--dry-run")) == 0
-    assert "2 runs of version 1, 2 events, such as o-" in capsys.readouterr().out
+    assert "2 runs of version 1 (such as o-" in capsys.readouterr().out
 
 
-def test_steps_that_would_be_undone_in_another_way_are_found(
+def test_compatible_runs_share_one_line(
     node: BlockingNode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Live runs of all shapes and versions are summed up; finished runs are counted separately."""
+    node.signal("o-1", "go")
+    node.wait("o-1")
+    node.deploy(SECOND)
+    node.start_run("order", ["o-3"], id="o-3")
+    third = ORDER.replace("version 1", "version 3")
+    assert deployed(tmp_path, third, options=("--dry-run",)) == 0
+    assert capsys.readouterr().out.splitlines()[1:] == [
+        "  live runs  2 runs of versions 1, 2 (such as o-2) are compatible",
+        "  past runs  1 of the last 1 finished runs replay on this code",
+    ]
+    renamed = third.replace("compute payment", "compute paid").replace(
+        "return payment", "return paid"
+    )
+    assert deployed(tmp_path, renamed, options=("--dry-run",)) == 0
+    assert "0 of the last 1 finished runs replay on this code" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("option", ["--allow-changed-compensations", "--other-undo"])
+def test_steps_that_would_be_undone_in_another_way_are_found(
+    node: BlockingNode, tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str
 ) -> None:
     """A step is done, and the new code has forgotten how to take it back: a person has to say that it may."""
     text = """
@@ -315,9 +341,56 @@ workflow pay version 1 (id: string) -> string {
     move = ["migrate", "pay", "--from", "1", "--to", "2"]
     assert main(move) == 1
     assert "would undo it no more" in capsys.readouterr().out
-    assert main([*move, "--other-undo"]) == 0
+    assert main([*move, option]) == 0
     assert node.show("p-1").version == 2
     assert "version 2" in node.history("p-1").source, "its history comes with the code of now"
+
+
+@pytest.mark.parametrize("command", ["migrate", "bulk migrate", "amend"])
+def test_the_help_names_the_option_for_changed_compensations(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The old spelling follows as an alias."""
+    assert main([*command.split(), "--help"]) == 0
+    assert "--allow-changed-compensations, --other-undo" in capsys.readouterr().out
+
+
+def test_retry_names_the_step_that_failed(
+    node: BlockingNode, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A run that was terminated has no such step."""
+    node.deploy(
+        "activity fraud.score(id: string) -> int\n"
+        "workflow claim version 1 () -> int {\n"
+        '  compute fraud = fraud.score("x") retry 1\n'
+        "  return fraud\n"
+        "}\n"
+    )
+    node.start_run("claim", [], id="c-1")
+    assert node.wait("c-1", 30).status == "failed"
+    assert main(["retry", "c-1"]) == 0
+    assert capsys.readouterr().out == "retrying c-1 from step `fraud` (generation 1)\n"
+    node.terminate("o-1")
+    assert main(["retry", "o-1"]) == 0
+    assert capsys.readouterr().out == "retrying o-1 (generation 1)\n"
+
+
+def test_checkpoints_have_one_name(node: BlockingNode, capsys: pytest.CaptureFixture[str]) -> None:
+    """`show` and the help of the filters call them checkpoints."""
+    node.deploy(
+        "workflow claim version 1 () -> int search total {\n"
+        "  checkpoint total = 7\n"
+        "  return total\n"
+        "}\n"
+    )
+    node.wait(node.start_run("claim", [], id="c-1").id, 30)
+    assert main(["show", "c-1"]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert 'checkpoints { "total": 7 }' in shown
+    assert main(["list", "--help"]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "--attr CHECKPOINT=JSON Only runs where this searchable checkpoint has" in shown
+    assert "cells.NAME is the searchable checkpoint NAME." in shown
 
 
 def test_a_correction_moves_the_runs_that_fit_and_the_others_keep_their_code(
@@ -331,7 +404,10 @@ def test_a_correction_moves_the_runs_that_fit_and_the_others_keep_their_code(
         ).replace("payments.charge(id)", 'payments.charge("{id} new")')
     )
     assert main(["amend", str(file)]) == 0
-    assert "keep the old code: 1 run of version 1, 2 events, such as o-2" in capsys.readouterr().out
+    assert (
+        "keep the old code: 1 run of version 1 (o-2, 2 events) is incompatible"
+        in capsys.readouterr().out
+    )
     for each, result in (("o-1", "O-1 NEW"), ("o-2", "O-2")):
         node.signal(each, "go")
         assert node.wait(each, 10).result == result

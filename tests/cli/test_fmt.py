@@ -46,7 +46,7 @@ def test_files_and_folders_are_rewritten(tmp_path: Path, capsys: Capture) -> Non
     assert stat.S_IMODE(ugly.stat().st_mode) == 0o640
     shown = capsys.readouterr()
     assert shown.out == f"formatted {ugly}\n"
-    assert shown.err == "2 files: 1 changed, 1 left as they are\n"
+    assert shown.err == "2 files: 1 changed, 1 unchanged\n"
     assert sorted(one.name for one in folder.rglob("*")) == [".hidden", "a.rwf", "b.rwf", "c.rwf", "deep"]  # fmt: skip
 
 
@@ -92,7 +92,7 @@ def test_a_broken_text_is_reported_and_left_alone(tmp_path: Path, capsys: Captur
     assert ugly.read_text() == NEAT
     shown = capsys.readouterr().err
     assert f"--> {broken}:1:27" in shown
-    assert "2 files: 1 changed, 0 left as they are, 1 with errors" in shown
+    assert "2 files: 1 changed, 0 unchanged, 1 with errors" in shown
 
 
 @pytest.mark.parametrize(

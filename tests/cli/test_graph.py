@@ -45,7 +45,7 @@ def test_one_of_several_is_chosen(tmp_path: Path, capsys: Capture) -> None:
     path = tmp_path / "two.rwf"
     path.write_text(TWO)
     assert main(["graph", str(path)]) == 2
-    assert "choose one by --workflow: a, b" in capsys.readouterr().err
+    assert "choose one with --workflow: a, b" in capsys.readouterr().err
     assert main(["graph", str(path), "--workflow", "a"]) == 0
     assert "workflow a version 2" in capsys.readouterr().out
     assert main(["graph", str(path), "--workflow", "c"]) == 2

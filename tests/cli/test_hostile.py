@@ -104,7 +104,7 @@ def test_a_folder_is_searched_for_files_alone(folder: Path, capsys: Capture) -> 
     (folder / "sub.rwf").mkdir()
     (folder / "good.rwf").write_text(GOOD)
     assert main(["check", "."]) == 0
-    assert capsys.readouterr().err == "1 file checked: nothing found\n"
+    assert capsys.readouterr().err == "1 file checked: no problems found\n"
 
 
 def test_a_test_that_never_ends_has_failed(

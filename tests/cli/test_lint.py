@@ -82,7 +82,7 @@ def test_a_file_is_read_and_a_name_is_imported(
 def test_one_workflow_by_its_name(app: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A workflow is checked alone when it is named alone."""
     assert main(["lint", "app_that_is_late:good"]) == 0
-    assert capsys.readouterr().out == "1 workflow checked: nothing found\n"
+    assert capsys.readouterr().out == "1 workflow checked: no problems found\n"
 
 
 def test_sarif_has_rules_and_relative_places(app: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -113,8 +113,8 @@ def test_a_file_that_is_no_python_is_one_error(
 @pytest.mark.parametrize(
     ("target", "said"),
     [
-        ("nothing_here", "there is no nothing_here here"),
-        ("x.rwf", "the compiler checks such files"),
+        ("nothing_here", "nothing_here not found"),
+        ("x.rwf", "is not Python; check it with: raftoral check"),
         ("app_that_is_late:stamp", "it must be a workflow or a raftoral.Registry"),
         ("app_that_is_late:nobody", "has nothing named 'nobody'"),
     ],

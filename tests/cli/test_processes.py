@@ -156,7 +156,7 @@ def test_a_node_that_stops_lets_activities_end(tmp_path: Path) -> None:
     assert seconds >= 2.0
     assert "run endless, step first: endless did not end within 1 s" in err
     assert err.endswith(
-        "the stop took longer than its grace; activities that still run are cut off\n"
+        "the stop grace period has expired; activities that are still running are cut off\n"
     )
     (tmp_path / "quick").unlink()
     with started(*args), Client(f"http://{http}") as client:
@@ -197,7 +197,7 @@ def test_dev_follows_the_files_of_its_application(tmp_path: Path) -> None:
             assert any("word version 1 has new code" in line for line in said)
             assert client.run("word") == "two"
             file.write_text(EDITED.replace("ReceiveSignal,", "Recieve,"))
-            assert node.process.stdout.readline() == "app.py changed: the node starts again\n"
+            assert node.process.stdout.readline() == "app.py changed: restarting the node\n"
             assert any("cannot import name 'Recieve'" in line for line in said)
             file.write_text(EDITED.replace("one", "two"))
             assert "node 1 serves" in node.process.stdout.readline()
@@ -290,7 +290,7 @@ def test_a_killed_agent_pays_for_no_answer_twice(tmp_path: Path) -> None:
         check=False,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )
-    assert done.stdout.endswith("\n4 model requests, 0 paid twice\n"), done.stdout + done.stderr
-    assert "which had answers to 2 of 3 searches" in done.stdout
+    assert done.stdout.endswith("\n4 model requests, 0 repeated\n"), done.stdout + done.stderr
+    assert "which had finished 2 of 3 searches" in done.stdout
     assert done.returncode == 0
     assert [each.name for each in tmp_path.iterdir()] in ([], [f"raftoral-{os.getuid()}"])

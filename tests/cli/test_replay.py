@@ -57,7 +57,7 @@ def test_what_fits_is_said_in_a_line(folder: Path, capsys: pytest.CaptureFixture
     arguments = ["python.rhx", "rwf.rhx", "--app", "keeping.py:registry", "--twice"]
     assert main(["replay", *arguments]) == 0
     assert capsys.readouterr().out == (
-        "python.rhx: keep version 1, 5 events: fits\nrwf.rhx: keep version 1, 3 events: fits\n"
+        "python.rhx: keep version 1, 5 events: compatible\nrwf.rhx: keep version 1, 3 events: compatible\n"
     )
 
 
@@ -67,7 +67,7 @@ def test_a_change_is_told_with_its_table(folder: Path, capsys: pytest.CaptureFix
     (folder / "changed.py").write_text(changed)
     assert main(["replay", "python.rhx", "--app", "changed.py:changed"]) == 1
     out = capsys.readouterr().out
-    assert out.startswith("python.rhx: keep version 1, 5 events: does not fit\n")
+    assert out.startswith("python.rhx: keep version 1, 5 events: incompatible\n")
     assert "  `one` is called `two` now\n" in out
     assert "changed.py:9" in out
     (folder / "changed.rwf").write_text(TEXT.replace("compute one", "log name\n  compute one"))

@@ -65,7 +65,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
             "schedule nightly fires next at 1970-01-01 00:00:09Z",
         ),
         (["schedules"], ("schedules", (), {}), "nightly  report    0 3 * * *  UTC"),
-        (["schedules", "show", "nightly"], ("schedule", ("nightly",), {}), "2 times, 0 left out"),
+        (["schedules", "show", "nightly"], ("schedule", ("nightly",), {}), "2 times, 0 skipped"),
         (
             ["schedules", "pause", "nightly", "--reason", "x"],
             ("pause_schedule", ("nightly",), {"reason": "x"}),
@@ -142,7 +142,7 @@ def test_retry_and_fork_print_what_goes_on(
     assert main(["run", "broken", "--id", "b", "--policy", "retry_failed"]) == 0
     capsys.readouterr()
     assert main(["retry", "b"]) == 0
-    assert capsys.readouterr().out == "run b continues, as generation 4\n"
+    assert capsys.readouterr().out == "retrying b (generation 4)\n"
     assert main(["fork", "b", "--at", "2", "--id", "copy"]) == 0
     assert capsys.readouterr().out == "copy\n"
     assert main(["fork", "b", "--id", "copy"]) == 2

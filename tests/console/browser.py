@@ -263,7 +263,7 @@ def test_the_new_owner_appears_without_a_reload(page: Page, day: Shop) -> None:
     page.evaluate("window.stayed = true")
     (member := day.nodes.members[run.owner - 1]).kill()
     began = perf_counter()
-    expect(page.locator("#facts")).to_contain_text(f"before on node {run.owner}")
+    expect(page.locator("#facts")).to_contain_text(f"previously on node {run.owner}")
     print(f"\nthe new owner is on the page {perf_counter() - began:.1f} s after kill -9")
     expect(page.locator("#facts")).to_contain_text(f"runs on node {day.client.show(run.id).owner}")
     expect(page.locator("#health")).to_contain_text("2 of 3")

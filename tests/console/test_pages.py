@@ -16,6 +16,7 @@ from starlette.applications import Starlette
 
 from raftoral import Client, InvalidInput, Node, Registry
 from raftoral.api import console
+from raftoral.api.access import Caller
 from raftoral.cli import main
 from raftoral.cli.compatibility import ended_histories
 from raftoral.console import pages, render
@@ -279,6 +280,32 @@ def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> Non
     assert re.search(r"ended: .* not fit</p>", hidden)
 
 
+@pytest.mark.parametrize("end", ["", "."])
+def test_a_replay_that_diverges_says_what_the_page_lacks(day: Shop, end: str) -> None:
+    """The reason is shown as a sentence, with its names as code."""
+
+    async def read(method: str, *args: object, **_: object) -> object:
+        view = getattr(day.client, method)(*args)
+        problem = f"The recorded run ended here; this code would set `stage` next{end}"
+        return replace(view, problem=problem) if method == "stops" else view
+
+    async def rendered() -> str:
+        common = {"base": "", "query": {}, "now": 0, "nodes": [], "live": True}
+        reader = Caller("test", ("read", "values"))
+        variables = await pages.run(read, "o-7712", {})
+        return await render.html("run", {**common, **variables, "reader": reader})
+
+    expected = "would set <code>stage</code> next. Some source lines and values cannot be shown."
+    assert expected in asyncio.run(rendered())
+
+
+def test_the_filter_explains_checkpoints(day: Shop) -> None:
+    """`cells` is only the spelling of checkpoints in a filter."""
+    assert "cells.NAME is the searchable checkpoint NAME" in day.web.get("/").text
+    for path in PATHS:
+        assert not re.search(r"(?i)\b(cell|attribute)s?\b", day.words(path)), path
+
+
 def test_a_deploy_needs_no_values_for_runs_that_have_ended(day: Shop) -> None:
     """They are only replayed for information."""
     assert [*ended_histories(day.client, "order")]
@@ -290,12 +317,12 @@ def test_the_verdict_says_who_may_still_die(day: Shop) -> None:
     """For one node and for three."""
     one = day.client.status()
     assert all(each.behind == [0] for each in one.groups)
-    assert pages.verdict(one, set()).title == "Work stops if node 1 dies"
+    assert pages.verdict(one, set()).title == "Work stops if node 1 fails"
     nodes = [replace(one.nodes[0], id=n) for n in (1, 2, 3)]
     three = replace(one, nodes=nodes, groups=[replace(g, members=[1, 2, 3]) for g in one.groups])
     assert [pages.verdict(three, dead).title for dead in (set(), {1}, {1, 2})] == [
-        "Any one of the 3 nodes may die",
-        "Without node 1 everything goes on",
+        "The cluster survives the loss of any one of its 3 live nodes",
+        "Without node 1 the cluster keeps working",
         "Without node 1 and node 2 everything stops",
     ]
 

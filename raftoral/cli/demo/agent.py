@@ -51,7 +51,7 @@ def _demo(folder: Path) -> int:
             _kill_during_search(nodes, services)
     requests = Counter(call for call in services.calls if call.startswith("model: "))
     repeated = requests.total() - len(requests)
-    print(f"{requests.total()} model requests, {repeated} paid twice")
+    print(f"{requests.total()} model requests, {repeated} repeated")
     return 1 if repeated else 0
 
 
@@ -60,23 +60,23 @@ def _kill_during_search(nodes: list[NodeProcess], services: _Services) -> None:
     print(f"three nodes: {', '.join(f'{n.name} (process {n.pid})' for n in nodes)}")
     with Client([node.url for node in nodes]) as client:
         client.start("research", "will it rain?", id=RUN)
-        print("an agent, whose model is a local stand-in, searches for three things side by side")
+        print("an agent with a local mock model runs three searches in parallel")
         deadline = time.monotonic() + TIMEOUT_SECONDS
         # Wait for one model response and two of the three searches.
         while _count_remembered(client) < 3 or SLOWEST not in services.calls:
             if time.monotonic() > deadline:
-                raise DemoFailed("the agent does not get to its searches")
+                raise DemoFailed("timed out waiting for the agent to start its searches")
             time.sleep(0.02)
         owner = client.show(RUN).owner
         victim = next(node for node in nodes if node.number == owner)
         victim.kill()
-        print(f"kill -9 of node {victim.name}, which had answers to 2 of 3 searches")
+        print(f"kill -9 of node {victim.name}, which had finished 2 of 3 searches")
         services.released.set()
         view = client.wait(RUN, timeout=TIMEOUT_SECONDS)
-        print(f"another node went on; the run is {view.status}: {view.result!r}\n")
+        print(f"another node took over; the run is {view.status}: {view.result!r}\n")
         for data in client.history(RUN).events:
             print(f"  {describe(decode(data))}")
-    print("\nwhat the model and the tools were asked for:")
+    print("\nrequests received by the model and the tools:")
     for call, times in Counter(services.calls).items():
         print(f"  {times} x {call}")
 

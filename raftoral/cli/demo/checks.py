@@ -84,13 +84,13 @@ def _check_results(evidence: Evidence, verdict: Verdict) -> None:
 
 def _run_problem(run: str, view: RunView | None, evidence: Evidence) -> str | None:
     if view is None:
-        return "it was acknowledged as started and is not there"
+        return "it was acknowledged as started but is missing"
     if view.status != "completed":
         why = f"{view.error.name}: {view.error.message}" if view.error else view.reason
         return f"it is {view.status} {why}".rstrip()
     acknowledged = evidence.acknowledged.get(run)
     if acknowledged is not None and acknowledged != to_json(view.result):
-        return "its result is not the one that a client was shown"
+        return "its result differs from the one that a client was shown"
     return evidence.check_result(run, view.result)
 
 
@@ -125,7 +125,9 @@ def _check_identical(evidence: Evidence, verdict: Verdict) -> None:
         copies = {n: h[run] for n, h in evidence.histories.items() if run in h}
         for node, view in copies.items():
             if hashlib.sha256(b"".join(view.events)).hexdigest() != view.sha256:
-                verdict.findings.append(f"node {node}: the digest of {run} is not of its bytes")
+                verdict.findings.append(
+                    f"node {node}: the digest of {run} does not match its events"
+                )
         if len({tuple(view.events) for view in copies.values()}) > 1:
             lengths = ", ".join(f"{n}: {len(v.events)}" for n, v in sorted(copies.items()))
             verdict.findings.append(f"run {run}: the nodes hold different histories ({lengths})")

@@ -95,7 +95,7 @@ class NodeProcess:
         with Client(self.url, patience=0) as client:
             while not (number := _node_id(client)):
                 if self.process.poll() is not None or time.monotonic() > deadline:
-                    raise DemoFailed(f"node {self.name} does not serve:\n{self.log_tail()}")
+                    raise DemoFailed(f"node {self.name} did not start:\n{self.log_tail()}")
                 time.sleep(0.02)
             self.number = number
 
@@ -104,8 +104,8 @@ class NodeProcess:
         try:
             lines = (self.folder / "log").read_text(errors="replace").splitlines()
         except OSError:
-            return "(it wrote nothing)"
-        return "\n".join(lines[-12:]) or "(it wrote nothing)"
+            return "(the log is empty)"
+        return "\n".join(lines[-12:]) or "(the log is empty)"
 
     def kill(self) -> None:
         """Kill the process with SIGKILL."""
@@ -125,7 +125,9 @@ def free_ports(count: int) -> list[int]:
     """Return ``count`` free loopback ports, different on each call. Raises `DemoFailed` if there are too few."""
     ports = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
     if len(ports) < count:
-        raise DemoFailed(f"no {count} ports of 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]} are free")
+        raise DemoFailed(
+            f"cannot find {count} free ports on 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]}"
+        )
     return ports
 
 
@@ -172,7 +174,7 @@ def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
         for number, handler in previous.items():
             signal.signal(number, handler)
         if keep:
-            print(f"demo: the folder of the cluster is {folder}")
+            print(f"demo: the cluster's folder is {folder}")
         else:
             shutil.rmtree(folder, ignore_errors=True)
 

@@ -84,11 +84,11 @@ class _Demo:
             [
                 (
                     "runs",
-                    f"{self.count} through three nodes ({self.rerouted} went to another one)",
+                    f"{self.count} started through three nodes ({self.rerouted} failed over to another node)",
                 ),
-                ("shown before the kill", f"{before} results, all of them kept"),
-                ("settled", f"{verdict.settled} computes on every node"),
-                ("attempts", f"{attempts.total()} in the journal of the activities"),
+                ("results before the kill", f"{before} returned to clients, all preserved"),
+                ("settled", f"{verdict.settled} activity steps on every node"),
+                ("attempts", f"{attempts.total()} in the activities' journal"),
                 ("takeover", f"{_millis(takeover)} ms from the kill to the next settled step"),
                 ("histories", "byte-identical on three nodes" if verdict.passed else "see below"),
             ]
@@ -122,8 +122,8 @@ class _Demo:
             )
             watch.interval = SLOW_SECONDS
             screen.log(
-                f"{_millis(takeover)} ms later run {takeover.first_run} goes on under a new owner; "
-                f"node {victim.name} is started again"
+                f"{_millis(takeover)} ms later run {takeover.first_run} continues under a new owner; "
+                f"restarting node {victim.name}"
             )
             victim.start()
             self._wait_until(nodes, watch, screen, lambda _: all(s.done() for s in self.starters))
@@ -134,7 +134,7 @@ class _Demo:
             screen,
             lambda views: len(views) == self.count and all(v.ended for v in views),
         )
-        screen.log("every run has ended; now everything is verified")
+        screen.log("all runs have finished; verifying results and histories")
         return takeover, before
 
     def _start_runs(self, nodes: Sequence[NodeProcess], first: int, watch: Watch) -> None:
@@ -204,7 +204,7 @@ class _Demo:
                     starter.result()  # Re-raises the starter thread's exception, if any.
             for node in nodes:
                 if not node.killed and node.process is not None and node.process.poll() is not None:
-                    raise DemoFailed(f"node {node.name} ended by itself:\n{node.log_tail()}")
+                    raise DemoFailed(f"node {node.name} exited unexpectedly:\n{node.log_tail()}")
             if time.monotonic() > deadline:
                 raise DemoFailed(_timeout_message(views, self.count))
             time.sleep(TICK_SECONDS)
@@ -262,7 +262,7 @@ def _progress(views: list[RunView], count: int) -> float:
 def _taken_over(takeover: Takeover, views: list[RunView], count: int) -> bool:
     """Return whether the takeover has been measured. Raises `DemoFailed` if all runs finished without one."""
     if takeover.seconds is None and len(views) == count and all(view.ended for view in views):
-        raise DemoFailed("no run of the killed owner was seen to go on under another one")
+        raise DemoFailed("no run of the killed owner was seen to continue under a new owner")
     return takeover.seconds is not None
 
 
@@ -302,7 +302,7 @@ def _timeout_message(views: list[RunView], count: int) -> str:
     detail = (
         f"; run {first.id} is {first.status} {first.reason or first.waiting_for}" if first else ""
     )
-    return f"nothing more happens: {len(views) - len(live)} of {count} runs have ended{detail}"
+    return f"timed out: {len(views) - len(live)} of {count} runs have finished{detail}"
 
 
 def _check_deadline(deadline: float, problem: str) -> None:

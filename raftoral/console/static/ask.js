@@ -11,9 +11,9 @@ function toast(text) {
 // Returns the response body as text. Throws an Error with the server's message if the request fails.
 async function call(url, body) {
   const response = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
-    .catch(() => { throw new Error("The node does not answer. It is safe to try again."); });
+    .catch(() => { throw new Error("The node is not responding. It is safe to try again."); });
   if (response.ok) return response.text();
-  throw new Error((await response.json().catch(() => null))?.error?.message ?? `The answer was ${response.status}.`);
+  throw new Error((await response.json().catch(() => null))?.error?.message ?? `The request failed with status ${response.status}.`);
 }
 
 (() => {
@@ -56,9 +56,9 @@ async function call(url, body) {
 
   async function sendOnce(form) {
     const text = await call(form.action, bodyOf(form)), result = JSON.parse(text);
-    if (result.answered === false) throw new Error("The run has not answered yet. Press again to go on waiting.");
+    if (result.answered === false) throw new Error("The run has not responded yet. Submit again to keep waiting.");
     if (result.id) location = `${base}/runs/${encodeURIComponent(result.id)}`;
-    return result.answered ? `The run answered ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
+    return result.answered ? `The run responded with ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
   }
 
   async function send(form) {
