@@ -147,7 +147,9 @@ def _poll_until_removed(url: str, http: Client, leaving: NodeView, timeout: floa
         if view.owned_runs and time.monotonic() > next_plan_poll:
             next_plan_poll = time.monotonic() + PLAN_POLL_INTERVAL_S
             lines = http.status().plan.splitlines()
-            waits = [line for line in lines if line.startswith(f"node {view.id} waits")]
+            # Nodes of release 0.4 write "waits".
+            prefixes = f"node {view.id} is waiting", f"node {view.id} waits"
+            waits = [line for line in lines if line.startswith(prefixes)]
             if waits and waits != reasons:
                 reasons = waits
                 print(
