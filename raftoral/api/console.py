@@ -1,6 +1,6 @@
-"""Serves `raftoral.console`: who may read a page, signing in, and the stream that keeps a page up to date.
+"""Serve `raftoral.console` over HTTP: access control, sign-in, and the event stream that updates a page.
 
-The rule it keeps: a page gets views only through `Console._read`, which hides what its caller may not see.
+Invariant: pages obtain views only through `Console._read`, which redacts them for the caller.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from raftoral.api import access, bodies
-from raftoral.api.endpoints import named
-from raftoral.api.failures import answer_for, problem_of, status_of
+from raftoral.api.endpoints import path_param
+from raftoral.api.failures import error_response, problem_of, status_of
 from raftoral.api.guard import host_of
 from raftoral.api.streams import Message, stopping, streamed
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
@@ -52,17 +52,17 @@ PAGES: Final = {
     "/cluster": "cluster",
 }
 STREAMS_MAX: Final = 100
-ANSWERS_KEPT: Final = 256
-READ_S: Final = 90.0
+CACHE_SIZE: Final = 256
+READ_TIMEOUT_S: Final = 90.0
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
 def routes(node: Served) -> list[Route]:
-    """Return the paths of the console."""
+    """Return the console's routes."""
     console = Console(node)
     return [
         *(Route(path, partial(console.page, name)) for path, name in PAGES.items()),
-        Route("/runs", _find),
+        Route("/runs", _redirect_to_run),
         Route("/runs/{id}/export", console.export),
         Route("/static/{id}", console.asset),
         Route("/session", console.sign_in, methods=["POST"]),
@@ -70,53 +70,53 @@ def routes(node: Served) -> list[Route]:
 
 
 class Console:
-    """The pages of one node. Pages that are open share what they read, so many readers cost little more than one."""
+    """Serves the pages of one node. Open pages share cached reads, so additional viewers add little load."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
-        self._answers: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
+        self._cache: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
         self._streams: WeakSet[Any] = WeakSet()
         self._render: Any = None
 
     async def _renderer(self) -> Any:
-        """Return `raftoral.console.render`. It is loaded in a thread, and only if somebody opens a page."""
+        """Return `raftoral.console.render`, importing it in a thread on first use."""
         self._render = self._render or await asyncio.to_thread(
             import_module, "raftoral.console.render"
         )
         return self._render
 
     async def page(self, name: str, request: Request) -> Response:
-        """Return a page or, to a script that asks for events, its stream."""
+        """Return a page, or its stream of updates if the request accepts server-sent events."""
         is_stream = request.headers.get("accept") == "text/event-stream"
         try:
             if not is_stream:
                 return HTMLResponse(await self._html(name, request, live=False), headers=HEADERS)
             if sum(each.ag_frame is not None for each in self._streams) >= STREAMS_MAX:
-                return Response(status_code=204)  # The page asks every ten seconds instead.
+                return Response(status_code=204)  # The page then polls every ten seconds.
             self._streams.add(changes := self._changes(name, request))
             return await streamed(changes, f"page {name}", stopping(request), None)
         except Exception as error:
             status = status_of(error) if isinstance(error, RaftoralError) else 500
-            names = _around(request, live=False) | {
+            variables = _common_variables(request, live=False) | {
                 "status": status,
                 **problem_of(error, f"page {name}"),
             }
             response = HTMLResponse(
-                await (await self._renderer()).html("problem", names), status, HEADERS
+                await (await self._renderer()).html("problem", variables), status, HEADERS
             )
             if isinstance(error, Unauthenticated) and access.cookie(request):
                 _set_cookie(request, response, "")
             return response
 
     async def _changes(self, name: str, request: Request) -> AsyncIterator[Message]:
-        """Yield the parts of a page that can change, at most once a second, while its token is valid."""
+        """Yield the dynamic parts of a page when they change, at most once a second, while the token is valid."""
         last, pause = "", 0.5
         while True:
             await asyncio.sleep(pause)
-            began = time.monotonic()
+            started = time.monotonic()
             text = await self._html(name, request, live=True)
-            # People watch one run closely. The other pages cost more, above all with a filter.
-            pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - began))
+            # A run's page updates every second. The other pages are more expensive, especially with a filter.
+            pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - started))
             if text != last:
                 yield Message("page", last := text)
 
@@ -124,56 +124,58 @@ class Console:
         request.state.caller = await access.caller_of(self._node, request)
         request.state.caller.require("read")
         render, read = await self._renderer(), partial(self._read, request)
-        names = _around(request, live=live)
-        about = named(request) if request.path_params else ""
-        names |= await getattr(render.pages, name)(read, about, request.query_params)
+        variables = _common_variables(request, live=live)
+        subject = path_param(request) if request.path_params else ""
+        variables |= await getattr(render.pages, name)(read, subject, request.query_params)
         with suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
-                names["nodes"] = (await read("status", keep_s=5)).nodes
-        return str(await render.html(name, names))
+                variables["nodes"] = (await read("status", max_age_s=5)).nodes
+        return str(await render.html(name, variables))
 
     async def _read(
         self,
         request: Request,
         method: str,
         *args: Any,
-        keep_s: float = 0,
-        of: object = None,
+        max_age_s: float = 0,
+        cache_key: object = None,
         **kwargs: Any,
     ) -> Any:
-        """See `raftoral.console.pages.Read`."""
+        """Implement `raftoral.console.pages.Read` for the caller of ``request``."""
         caller: access.Caller = request.state.caller
-        caller.may_filter(kwargs.get("where", ""))
-        key, now = (method, args, *kwargs.items(), of), time.monotonic()
-        began, task = self._answers.pop(key, (now, None))
+        caller.check_filter(kwargs.get("where", ""))
+        key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
+        started, task = self._cache.pop(key, (now, None))
         if (
-            not keep_s
+            not max_age_s
             or request.headers.get("x-raftoral-fresh")
-            or _is_old(task, now - began, keep_s)
+            or _is_stale(task, now - started, max_age_s)
         ):
-            began, task = now, asyncio.create_task(self._timed(method, args, kwargs))
+            started, task = now, asyncio.create_task(self._timed_call(method, args, kwargs))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
         assert task is not None
-        if keep_s:
-            self._answers[key] = began, task
-            if len(self._answers) > ANSWERS_KEPT:
-                del self._answers[next(iter(self._answers))]
+        if max_age_s:
+            self._cache[key] = started, task
+            if len(self._cache) > CACHE_SIZE:
+                del self._cache[next(iter(self._cache))]
         try:
-            return caller.sees((await (asyncio.shield(task) if keep_s else task))[0])
+            return caller.redacted((await (asyncio.shield(task) if max_age_s else task))[0])
         except RaftoralError as error:
-            raise caller.hears(error) from None
+            raise caller.redacted_error(error) from None
 
-    async def _timed(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
-        began = time.monotonic()
+    async def _timed_call(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
+        started = time.monotonic()
         try:
-            async with asyncio.timeout(READ_S):
-                return await getattr(self._node, method)(*args, **kwargs), time.monotonic() - began
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                return await getattr(self._node, method)(
+                    *args, **kwargs
+                ), time.monotonic() - started
         except TimeoutError:
-            raise LimitExceeded("this takes too long; choose a workflow or a status") from None
+            raise LimitExceeded("the query timed out; filter by workflow or status") from None
 
     async def asset(self, request: Request) -> Response:
-        """Return the style sheet or a script. Pages ask for them with a digest, so browsers may keep them."""
-        name = named(request)
+        """Return a static file. Pages add a digest to its URL, so browsers may cache it."""
+        name = path_param(request)
         if (data := (await self._renderer()).assets().get(name)) is None:
             return Response(status_code=404)
         headers = HEADERS | {"cache-control": "max-age=3600"}
@@ -183,32 +185,36 @@ class Console:
         """Return a history as a file for the debugger."""
         try:
             (await access.caller_of(self._node, request)).require("read values")
-            data = write_rhx(await self._node.history(named(request)))
+            data = write_rhx(await self._node.history(path_param(request)))
         except RaftoralError as error:
-            return answer_for(error, "export")
+            return error_response(error, "export")
         return Response(data, 200, HEADERS, "application/octet-stream")
 
     async def sign_in(self, request: Request) -> Response:
-        """Keep a valid token in a cookie that scripts cannot read; none signs out."""
+        """Store a valid token in an HttpOnly cookie. An empty token signs out."""
         try:
             given = (await bodies.read_body(request)).get("token", "")
             if token := arguments.checked("token", arguments.text, given).strip():
                 await self._node.check_token(digest_of(token))
         except RaftoralError as error:
-            return answer_for(error, "sign in")
+            return error_response(error, "sign in")
         response = Response(b"{}", 200, HEADERS, "application/json")
         _set_cookie(request, response, token)
         return response
 
 
-def _is_old(task: asyncio.Task[tuple[object, float]] | None, age_s: float, keep_s: float) -> bool:
-    """An answer that was slow is kept longer, so that no open page keeps a node busy."""
+def _is_stale(
+    task: asyncio.Task[tuple[object, float]] | None, age_s: float, max_age_s: float
+) -> bool:
+    """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
     if task is None or not task.done():
         return task is None
-    return task.cancelled() or task.exception() is not None or age_s > keep_s + 5 * task.result()[1]
+    return (
+        task.cancelled() or task.exception() is not None or age_s > max_age_s + 5 * task.result()[1]
+    )
 
 
-async def _find(request: Request) -> Response:
+async def _redirect_to_run(request: Request) -> Response:
     run_id = quote(request.query_params.get("id", "").strip(), safe="")
     return RedirectResponse(f"{_base(request)}/{run_id and 'runs/'}{run_id}", 303)
 
@@ -217,8 +223,8 @@ def _base(request: Request) -> str:
     return quote(request.scope.get("root_path", "")).rstrip("/")
 
 
-def _around(request: Request, *, live: bool) -> dict[str, Any]:
-    """Return what every page needs."""
+def _common_variables(request: Request, *, live: bool) -> dict[str, Any]:
+    """Return the template variables that every page needs."""
     return {
         "base": _base(request),
         "reader": getattr(request.state, "caller", None),
@@ -232,8 +238,8 @@ def _around(request: Request, *, live: bool) -> dict[str, Any]:
 def _is_local_http(request: Request) -> bool:
     """Return whether the browser itself uses plain HTTP on loopback, where a cookie need not be Secure.
 
-    A loopback Host does not prove it: by default nginx puts the upstream's address there. These headers
-    need no trust, since they can only make the cookie stricter.
+    A loopback Host header does not prove this, because by default nginx sets it to the upstream's address. The
+    forwarding headers need not be trusted, since they can only make the cookie stricter.
     """
     headers = request.headers
     hosts = [headers.get("host", ""), *headers.getlist("x-forwarded-host")]

@@ -1,7 +1,7 @@
-"""An error of the library as an HTTP answer: a status and ``{"error": {"code", "message", ...}}``.
+"""Convert exceptions to HTTP responses: a status and ``{"error": {"code", "message", ...}}``.
 
-Any other exception is logged here and answered as ``internal``: a caller never sees a traceback,
-and never a message that was not written for callers.
+An exception that is not a `RaftoralError` is logged and reported as ``internal``, so callers never see a
+traceback or an internal message.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _STATUS: Final[tuple[tuple[type[errors.RaftoralError], int], ...]] = (
     (errors.PeerError, 502),
     (errors.RaftoralError, 500),
 )
-"""The first class that fits decides."""
+"""The first matching class determines the status."""
 
 
 def status_of(error: errors.RaftoralError) -> int:
@@ -60,13 +60,13 @@ def refusal(
     return _response(status, {"code": code, "message": message}, headers)
 
 
-def answer_for(error: Exception, doing: str, *, exact: bool = False) -> Response:
-    """Return the response for an error that a handler raised while ``doing`` something.
+def error_response(error: Exception, operation: str, *, exact: bool = False) -> Response:
+    """Return the response for an error that a handler raised. ``operation`` describes the request, for the log.
 
-    With ``exact`` the body is in the format of `raftoral.codec`, so that details keep their types.
+    With ``exact``, error details are encoded with `raftoral.codec`, which preserves their types.
     """
     status = status_of(error) if isinstance(error, errors.RaftoralError) else 500
-    return _response(status, problem_of(error, doing), exact=exact)
+    return _response(status, problem_of(error, operation), exact=exact)
 
 
 def _response(
@@ -86,10 +86,10 @@ def _response(
     return Response(to_json({"error": problem}), status, headers, "application/json")
 
 
-def problem_of(error: Exception, doing: str) -> dict[str, Any]:
-    """Return the fields of an error for callers; an unexpected error is logged here."""
+def problem_of(error: Exception, operation: str) -> dict[str, Any]:
+    """Return the fields of an error for the response body. Unexpected errors are logged and masked."""
     if isinstance(error, errors.RaftoralError):
         return errors.to_fields(error)
-    log.error("%s failed unexpectedly", doing, exc_info=error)
-    message = "an unexpected error happened on the node; its log has the details"
+    log.error("%s failed unexpectedly", operation, exc_info=error)
+    message = "an unexpected error occurred on the node; its log has the details"
     return {"code": "internal", "message": message}

@@ -1,4 +1,4 @@
-"""The OpenAPI page: the table of endpoints and the schemas of their bodies, as plain data."""
+"""Build the OpenAPI document from the endpoint table and the schemas of the workflows."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _SCHEMAS: Final = "#/components/schemas/"
 
 
 def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -> dict[str, Any]:
-    """Return the OpenAPI 3.1 description of ``endpoints``, with what each workflow takes and gives."""
-    kinds = list({kind for e in endpoints for kind in (e.body, e.answer) if kind is not None})
+    """Return the OpenAPI 3.1 document for ``endpoints``, with the input and output schemas of each workflow."""
+    kinds = list({kind for e in endpoints for kind in (e.body, e.response) if kind is not None})
     kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
     by_kind = dict(zip(kinds, schemas, strict=True))
     for workflow in workflows:
-        # Generators name a class by its title, and two workflows may each have an `Order`.
+        # Code generators name a class after its title, and two workflows may each have an `Order`.
         components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
     taken = {_identifier(name) for name in components}
     named = {kind.__name__: kind for kind in kinds}
@@ -34,8 +34,8 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
             general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
             variants = []
             for case, fields in cases:
-                name = _unused(f"{case}.{general['title']}", taken)
-                # Flat, because generators drop an operation that has `allOf` inside `anyOf`.
+                name = _unique_name(f"{case}.{general['title']}", taken)
+                # Flattened, because code generators drop an operation that has `allOf` inside `anyOf`.
                 properties = general["properties"] | fields
                 components[name] = {**general, "title": name, "properties": properties}
                 variants.append({"$ref": _SCHEMAS + name})
@@ -57,12 +57,12 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
 
 
 def _identifier(name: str) -> str:
-    """Return what remains of a schema's name in generated code, whichever case style that has."""
+    """Normalize a schema name, so that names that would collide in generated code compare equal."""
     return re.sub(r"[^a-z0-9]", "", name.lower())
 
 
-def _unused(wanted: str, taken: set[str]) -> str:
-    """Return a valid schema name like ``wanted``, and add it to ``taken``."""
+def _unique_name(wanted: str, taken: set[str]) -> str:
+    """Return a valid, unique schema name based on ``wanted``, and add it to ``taken``."""
     name = base = re.sub(r"[^\w.-]", "_", wanted, flags=re.ASCII)
     number = 1
     while _identifier(name) in taken:
@@ -71,28 +71,28 @@ def _unused(wanted: str, taken: set[str]) -> str:
     return name
 
 
-def _named(workflow: Schemas) -> dict[str, Any]:
+def _name_schema(workflow: Schemas) -> dict[str, Any]:
     return {"name": {"type": "string", "const": workflow.name}}
 
 
 def _cases(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
-    """Return what a body holds for each workflow, signal and update: a name, and schemas of fields."""
-    starts = [(w.name, _named(w) | {"input": w.input}) for w in workflows]
+    """Map each body type to its variants: (name, field schemas) for each workflow, signal or update."""
+    starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
     results = [
-        (w.name, _named(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
+        (w.name, _name_schema(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
         for w in workflows
     ]
     return {
         "StartRequest": starts,
         "PutScheduleRequest": starts,
         "RunView": results,
-        "SignalRequest": _mail((w.name, w.signals) for w in workflows),
-        "UpdateRequest": _mail((w.name, w.updates) for w in workflows),
+        "SignalRequest": _message_cases((w.name, w.signals) for w in workflows),
+        "UpdateRequest": _message_cases((w.name, w.updates) for w in workflows),
     }
 
 
-def _mail(
+def _message_cases(
     boxes: Iterable[tuple[str, dict[str, dict[str, Any]]]],
 ) -> list[tuple[str, dict[str, Any]]]:
     return [
@@ -109,8 +109,8 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
         "security": [{"token": endpoint.scopes.split()}] if endpoint.scopes else [],
         "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
         "responses": {
-            "200": _answer(endpoint, schemas[endpoint.answer]),
-            "default": _content("What went wrong.", schemas[responses.ErrorResponse]),
+            "200": _response(endpoint, schemas[endpoint.response]),
+            "default": _content("An error.", schemas[responses.ErrorResponse]),
         },
     }
     if endpoint.description:
@@ -123,14 +123,16 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
     return operation
 
 
-def _answer(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
-    if endpoint.answer is bytes:
+def _response(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
+    if endpoint.response is bytes:
         return _content("The file.", {}, "application/octet-stream")
-    if endpoint.answer is str:
-        return _content("The text.", schema, "text/plain")
+    if endpoint.response is str:
+        return _content("Plain text.", schema, "text/plain")
     if not endpoint.stream:
-        return _content("The answer.", schema)
-    return _content("Server-sent events with these bodies.", schema, "text/event-stream")
+        return _content("The result.", schema)
+    return _content(
+        "A stream of server-sent events whose data has this schema.", schema, "text/event-stream"
+    )
 
 
 def _in_path(endpoint: Endpoint) -> list[dict[str, Any]]:

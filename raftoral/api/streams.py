@@ -1,8 +1,7 @@
-"""Answers that are streams: server-sent events.
+"""Stream responses as server-sent events.
 
-Owns the form of a stream. A named event carries JSON; ``end`` means that the stream is complete, ``error``
-carries a code and a message; a stream that ends without either was cut off. A comment now and then
-shows that the connection lives.
+Each named event carries JSON. ``deadline`` marks a complete stream, and ``error`` carries a code and a message. A
+stream that ends without either was interrupted. Periodic comments keep the connection alive.
 
 Source: the HTML standard, section "Server-sent events".
 """
@@ -26,22 +25,22 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-ALIVE_SECONDS: Final = 15.0
-"""How long a stream says nothing at most."""
+KEEP_ALIVE_SECONDS: Final = 15.0
+"""The interval between keep-alive comments on an idle stream."""
 
-SOON_SECONDS: Final = 1.0
-"""How long the first event is waited for until the answer begins without it."""
+FIRST_EVENT_SECONDS: Final = 1.0
+"""How long to wait for the first event before sending the response headers."""
 
 WAIT_SECONDS_MAX: Final = 60.0
-"""The longest that one request waits for a run; clients poll again."""
+"""The longest time that one request waits for a run. Clients then poll again."""
 
 MOUNTED_SECONDS: Final = 5.0
-"""The same, and the longest stream, in an application that has its own server.
+"""The longest wait, and the longest stream, when the API is mounted in an application's own server.
 
-That cannot say that it stops, and waits for its requests then.
+Such a server does not notify us when it stops, and its shutdown waits for open requests.
 """
 
-# Without the second, nginx holds events back until its buffer is full.
+# Without x-accel-buffering, nginx delays events until its buffer is full.
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 
 
@@ -49,17 +48,17 @@ Pack: TypeAlias = "Callable[[object], bytes]"
 
 
 class Message(NamedTuple):
-    """One event of a stream: its name, its body, and an id to go on behind it."""
+    """One event of a stream. A client can resume the stream after this event by sending its ``id``."""
 
     name: str
     body: object
     id: str = ""
 
     def encode(self, pack: Pack | None = None) -> bytes:
-        """Return the event as it is sent; its body is JSON, or in base64 what ``pack`` makes of it."""
-        mark = f"id: {self.id}\n" if self.id else ""
+        """Encode the event. The body is JSON, or the base64 of ``pack(body)`` if ``pack`` is given."""
+        id_line = f"id: {self.id}\n" if self.id else ""
         return b"%sevent: %s\ndata: %s\n\n" % (
-            mark.encode(),
+            id_line.encode(),
             self.name.encode(),
             to_json(self.body) if pack is None else b64encode(pack(self.body)),
         )
@@ -71,7 +70,7 @@ def wait_seconds(request: Request) -> float:
 
 
 def stopping(request: Request) -> asyncio.Event:
-    """Return the event that ends a stream: the server stops, or `MOUNTED_SECONDS` are over."""
+    """Return the event that ends a stream. It is set when the server stops, or after `MOUNTED_SECONDS` if mounted."""
     event: asyncio.Event | None = request.app.state.stopping
     if event is None:
         event = asyncio.Event()
@@ -81,71 +80,71 @@ def stopping(request: Request) -> asyncio.Event:
 
 async def streamed(
     messages: AsyncIterator[Message],
-    doing: str,
+    operation: str,
     stopping: asyncio.Event,
     seconds: float | None,
     *,
     pack: Pack | None = None,
 ) -> StreamingResponse:
-    """Return the answer that sends ``messages``.
+    """Return a streaming response that sends ``messages``.
 
-    Errors that come soon are raised, so that they have a status; later ones are events. It ends
-    after ``seconds``, even if more may come; when the server is ``stopping`` it breaks off, and the
-    caller may ask elsewhere for the rest.
+    An error before the first message and within `FIRST_EVENT_SECONDS` is raised, so that it becomes an HTTP status.
+    Later errors are sent as events. The stream ends after ``seconds``, even if more messages could follow. When
+    ``stopping`` is set, it ends with an error, and the client can resume it on another node.
     """
     first = asyncio.ensure_future(anext(messages, None))
-    await asyncio.wait({first}, timeout=SOON_SECONDS)
+    await asyncio.wait({first}, timeout=FIRST_EVENT_SECONDS)
     if first.done():
         first.result()
-    body = _body(messages, first, doing, stopping, seconds, pack)
+    body = _body(messages, first, operation, stopping, seconds, pack)
     return StreamingResponse(body, 200, _HEADERS, "text/event-stream")
 
 
 async def _body(
     messages: AsyncIterator[Message],
-    coming: asyncio.Future[Message | None],
-    doing: str,
+    next_message: asyncio.Future[Message | None],
+    operation: str,
     stopping: asyncio.Event,
     seconds: float | None,
     pack: Pack | None,
 ) -> AsyncIterator[bytes]:
     loop = asyncio.get_running_loop()
-    end = math.inf if seconds is None else loop.time() + seconds
+    deadline = math.inf if seconds is None else loop.time() + seconds
     stop = asyncio.ensure_future(stopping.wait())
     try:
         while True:
-            while not coming.done():
-                silence = min(ALIVE_SECONDS, end - loop.time())
-                if silence <= 0:
+            while not next_message.done():
+                timeout = min(KEEP_ALIVE_SECONDS, deadline - loop.time())
+                if timeout <= 0:
                     yield _END
                     return
-                either: set[asyncio.Future[Any]] = {coming, stop}
-                await asyncio.wait(either, timeout=silence, return_when=asyncio.FIRST_COMPLETED)
+                awaited: set[asyncio.Future[Any]] = {next_message, stop}
+                await asyncio.wait(awaited, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 if stop.done():
-                    yield _STOPS
+                    yield _INTERRUPTED
                     return
-                if not coming.done() and loop.time() < end:
+                if not next_message.done() and loop.time() < deadline:
                     yield b": waiting\n\n"
-            message = coming.result()
+            message = next_message.result()
             if message is None:
                 yield _END
                 return
             yield message.encode(pack)
-            coming = asyncio.ensure_future(anext(messages, None))
+            next_message = asyncio.ensure_future(anext(messages, None))
     except Exception as error:
-        yield Message("error", problem_of(error, doing)).encode(pack)
+        yield Message("error", problem_of(error, operation)).encode(pack)
     finally:
         stop.cancel()
-        coming.cancel()
+        next_message.cancel()
         with suppress(Exception, asyncio.CancelledError):
-            await coming
+            await next_message
 
 
 _END: Final = Message("end", {}).encode()
-_STOPS: Final = Message(
+_INTERRUPTED: Final = Message(
     "error",
     {
         "code": NodeStopped.code,
-        "message": "this stream ends before the run does; connect again to continue",
+        "message": "the stream was closed before the run ended; reconnect to continue",
     },
 ).encode()

@@ -1,8 +1,8 @@
-"""Processes with one data folder: one is the node, and the others ask it by the socket beside the data.
+"""Share one data folder among several processes: one runs the node, and the others call it over a Unix socket.
 
-Owns both ends of that socket: the server in the process that is the node, and the client in the others.
-Who is the node is said by the claim to the folder (`raftoral.storage.folder.Claim`), which the system takes
-from a process that ends. Each of the others looks for that, and the first one takes over.
+This module has both ends of that socket. The process that holds the folder's lock
+(`raftoral.storage.folder.Claim`) is the node. The operating system releases the lock when that process exits. The
+other processes poll the lock, and the first to acquire it takes over.
 """
 
 from __future__ import annotations
@@ -44,44 +44,44 @@ T = TypeVar("T")
 
 log = logging.getLogger("raftoral.workers")
 
-SAY_AFTER_S: Final = 2.0
-"""After so long a process says what its start waits for."""
+LOG_AFTER_S: Final = 2.0
+"""How long a start may be blocked before the process logs the reason."""
 LOOK_EVERY_S: Final = 0.25
-"""How often a process looks whether the one that is the node has ended."""
-SENT_MAX: Final = 32
-"""How many requests of one lane a worker has on their way to the node; each takes a connection."""
-ANSWER_S: Final = 10.0
-PATIENCE_S: Final = 10.0
-"""For so long a call is repeated while no process is the node, or the new one has not found the others yet."""
+"""How often a process checks whether the node's process is ready or has exited."""
+IN_FLIGHT_MAX: Final = 32
+"""The maximum number of requests per lane that a worker has in flight. Each uses a connection."""
+RESPONSE_TIMEOUT_S: Final = 10.0
+RETRY_TIMEOUT_S: Final = 10.0
+"""How long a call is retried while no process is the node, or the new node has not reached its peers yet."""
 SERVER_WAIT_S: Final = 1.0
 """How long a client waits for a socket to appear: long enough for one process to take over from another."""
 
 
 class LocalServer:
-    """Serves other processes of this user. What that takes is loaded when the first one comes."""
+    """Serves the API to this user's other processes. The HTTP server is imported on the first connection."""
 
     def __init__(self, served: node.Served, path: Path) -> None:
-        """Listen at ``path``, on the running loop; the errors are those of `unix.listener`."""
+        """Listen at ``path`` on the running loop. Raises the same errors as `unix.listener`."""
         self._node = served
         self._path = path
         self._sock = unix.listener(path)
-        self._over = asyncio.Event()
+        self._closing = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
-        asyncio.get_running_loop().add_reader(self._sock, self._begin)
+        asyncio.get_running_loop().add_reader(self._sock, self._on_first_connection)
 
-    def _begin(self) -> None:
+    def _on_first_connection(self) -> None:
         asyncio.get_running_loop().remove_reader(self._sock)
         self._serving = asyncio.create_task(self._serve(), name="raftoral-workers")
 
     async def _serve(self) -> None:
-        # Loaded in a thread, because it takes a tenth of a second.
+        # Import in a thread, because it takes a tenth of a second.
         server = await asyncio.to_thread(importlib.import_module, "raftoral.api.server")
         async with server.serve(self._node, sock=self._sock):
-            await self._over.wait()
+            await self._closing.wait()
 
     async def close(self) -> None:
-        """Serve no longer."""
-        self._over.set()
+        """Stop serving and remove the socket."""
+        self._closing.set()
         if self._serving is None:
             asyncio.get_running_loop().remove_reader(self._sock)
             self._path.unlink(missing_ok=True)
@@ -91,33 +91,33 @@ class LocalServer:
 
 
 class Holder:
-    """The process that is the node, as another process sees it: the transport of a worker. Used on one loop."""
+    """A worker's transport to the process that holds the data folder. Use it on one event loop only."""
 
     def __init__(self, path: Path, registry: Registry) -> None:
-        """``path`` is that of its socket, ``registry`` that of this process."""
+        """``path`` is the holder's socket, and ``registry`` is this process's registry."""
         from raftoral.client.aio import AiohttpWire
         from raftoral.client.connection import Connection
         from raftoral.client.transport import HttpTransport
         from raftoral.client.wire import address_of
 
         self.url = f"{UNIX}{path}"
-        at = [address_of(self.url)]
-        self._http = Connection(at, AiohttpWire(), ANSWER_S, patience=0.0)
+        addresses = [address_of(self.url)]
+        self._http = Connection(addresses, AiohttpWire(), RESPONSE_TIMEOUT_S, patience=0.0)
         self._remote = HttpTransport(
             self._http, {INTERCEPTED: "1"} if registry.interceptors else {}
         )
-        self._lanes = lanes(SENT_MAX)
+        self._lanes = lanes(IN_FLIGHT_MAX)
         self._registry = registry
         self._equivalent: WeakKeyDictionary[Workflow[Any, Any], str] = WeakKeyDictionary()
-        """The deployed hash of each workflow that was found to be the same code."""
+        """The deployed hash of each local workflow that is known to be equivalent to the deployed code."""
         self.stream = self._remote.stream
         self.node = 0
-        """The number of the node."""
-        self.waiting = "it does not answer yet"
-        """Why it cannot serve requests; empty if it can."""
+        """The node's id."""
+        self.waiting = "it is not responding yet"
+        """The reason why the holder cannot serve requests; empty if it can."""
 
     async def is_ready(self) -> bool:
-        """Return whether it can serve requests. From then on, calls are repeated until it has a successor."""
+        """Return whether the holder can serve requests. Once it can, later calls are retried across a takeover."""
         try:
             view = await self.call(cluster.Status())
         except Unavailable as error:
@@ -125,11 +125,15 @@ class Holder:
             return False
         self.node, self.waiting = view.node, view.waiting
         if not view.waiting:
-            self._http.patience = PATIENCE_S
+            self._http.patience = RETRY_TIMEOUT_S
         return not view.waiting
 
     async def call(self, op: Operation[T]) -> T:
-        """Return the result. A burst waits here, in order; an update does not, since it lasts until its result."""
+        """Send an operation and return its result.
+
+        Bursts are queued here, in order. Updates bypass the queue, because they stay in flight until the run
+        responds.
+        """
         if (lane := lane_of(op)) is None or isinstance(op, runs.Update):
             return await self._send(op)
         ticket = await self._lanes[lane].admit()
@@ -139,34 +143,34 @@ class Holder:
             ticket.release()
 
     async def _send(self, op: Operation[T]) -> T:
-        """A start is refused if this process has other code than is deployed, as on a node."""
-        if not isinstance(op, runs.Start) or (own := op.code or self._own(op)) is None:
+        """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
+        if not isinstance(op, runs.Start) or (local := op.code or self._local_workflow(op)) is None:
             return await self._remote.call(op)
-        meaning = self._equivalent.get(own) or python_definition(own).meaning_hash
+        meaning = self._equivalent.get(local) or python_definition(local).meaning_hash
         try:
-            sent = op.replace(code_hash=f"{own.version}:{meaning}")
+            sent = op.replace(code_hash=f"{local.version}:{meaning}")
             return cast("T", await self._remote.call(sent))
         except DefinitionRefused:
-            # Hashes may differ where the code does not; and by name, another node may have the code.
-            why = await self.conflict(own)
-            if why and (op.code or len(await self.call(cluster.Nodes())) == 1):
-                raise DefinitionRefused(why) from None
+            # Equivalent code can have different hashes. And for a start by name, another node may have the code.
+            reason = await self.conflict(local)
+            if reason and (op.code or len(await self.call(cluster.Nodes())) == 1):
+                raise DefinitionRefused(reason) from None
         return cast("T", await self._remote.call(op))
 
-    def _own(self, op: runs.Start) -> Workflow[Any, Any] | None:
-        """Return the workflow of this process that a start by name means."""
-        own = self._registry.workflows
-        newest = max((version for name, version in own if name == op.workflow), default=0)
-        return own.get((op.workflow, op.version or newest))
+    def _local_workflow(self, op: runs.Start) -> Workflow[Any, Any] | None:
+        """Return the local workflow that a start by name refers to, or None."""
+        local = self._registry.workflows
+        newest = max((version for name, version in local if name == op.workflow), default=0)
+        return local.get((op.workflow, op.version or newest))
 
     async def conflict(self, workflow: Workflow[Any, Any]) -> str:
-        """Return why a workflow is not what is deployed under its version; empty if it is."""
-        known = await self.call(definitions.Definition(workflow.name, workflow.version))
+        """Describe how a local workflow differs from its deployed version. Return "" if they are equivalent."""
+        stored = await self.call(definitions.Definition(workflow.name, workflow.version))
         deployed = await self.call(definitions.Definitions())
         newest = max(each.version for each in deployed if each.name == workflow.name)
-        if not (why := catalog.difference(known, python_definition(workflow), newest)):
-            self._equivalent[workflow] = known.meaning_hash
-        return why
+        if not (reason := catalog.difference(stored, python_definition(workflow), newest)):
+            self._equivalent[workflow] = stored.meaning_hash
+        return reason
 
     async def close(self) -> None:
         """Close the connections."""
@@ -174,36 +178,36 @@ class Holder:
 
 
 class SharedNode(node.Node):
-    """A node whose data folder several processes may share: it is the node, or calls the process that is."""
+    """A node whose data folder several processes may share. Each process either is the node or calls it."""
 
     shared = True
-    """Whether this process may be one of several. A command that starts a node means a new one."""
+    """Whether this process may share the folder. False for commands that must start a new node."""
 
     command = ""
-    """The management command that this process runs. It then takes over only from the same command."""
+    """The management command that this process runs, if any. It then takes over only from the same command."""
 
     url: str = ""
-    """Where the HTTP API is, for `raftoral --node` and clients; empty if there is none."""
+    """The URL of the HTTP API, for `raftoral --node` and clients; empty if there is none."""
 
     _local: LocalServer | None = None
     _holder: Holder | None = None
-    """The process that was the node when this one started, and the ones that follow it."""
-    _asks = False
-    """Whether this process is not the node, and calls the holder."""
+    """The transport to the process that was the node when this process started, and to its successors."""
+    _forwards = False
+    """Whether this process forwards its calls to the holder instead of being the node."""
     _successor: asyncio.Task[None] | None = None
 
     async def _enter(self) -> None:
-        """Be the node, or ask the process that is, and take over when it ends."""
+        """Become the node, or else connect to the process that is the node and take over when it exits."""
         if self.role == "client":
             await self._connect()
             return
-        begun, say_after_s, seen = time.monotonic(), SAY_AFTER_S, ""
-        while (other := await self._try_to_enter()) is not None:
+        started, log_after_s, seen = time.monotonic(), LOG_AFTER_S, ""
+        while (other := await self._try_to_become_node()) is not None:
             self._holder = holder = self._holder or Holder(
                 unix.socket_of(str(self.config.data)), self.registry
             )
             if other.note != self._note:
-                # Read twice, because the first may be what the process before has left there.
+                # Require the same note twice, because the first may be left over from the previous holder.
                 if other.note and other.note == seen:
                     raise UsageError(
                         f"process {other.process} uses the data folder {self.config.data} with `{seen}`, and this "
@@ -212,16 +216,16 @@ class SharedNode(node.Node):
                     )
                 seen = other.note
             elif await holder.is_ready():
-                self.url, self._asks = holder.url, True
-                self._successor = asyncio.create_task(self._succeed(), name="raftoral-successor")
+                self.url, self._forwards = holder.url, True
+                self._successor = asyncio.create_task(self._take_over(), name="raftoral-successor")
                 return
-            why = f"process {other.process} has its data folder, and {holder.waiting}"
-            waited = time.monotonic() - begun
-            if not can_open() and waited > PATIENCE_S:
-                raise Unavailable(f"this process has no node: {why}")
-            if waited > say_after_s:
-                say_after_s *= 10
-                log.warning("this process waits: %s", why)
+            reason = f"process {other.process} holds its data folder, and {holder.waiting}"
+            waited = time.monotonic() - started
+            if not can_open() and waited > RETRY_TIMEOUT_S:
+                raise Unavailable(f"this process has no node: {reason}")
+            if waited > log_after_s:
+                log_after_s *= 10
+                log.warning("this process is waiting: %s", reason)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _connect(self) -> None:
@@ -241,17 +245,17 @@ class SharedNode(node.Node):
                     f"no server is running on the data folder {data}, and this process is only a client; "
                     "start the server first"
                 )
-            if waited > PATIENCE_S:
+            if waited > RETRY_TIMEOUT_S:
                 raise Unavailable(
                     f"the server on the data folder {data} is not ready: {holder.waiting}"
                 )
             await asyncio.sleep(LOOK_EVERY_S)
-        self.url, self._asks = holder.url, True
+        self.url, self._forwards = holder.url, True
 
-    async def _try_to_enter(self) -> FolderInUse | None:
-        """Be the node, unless another process is; then return which.
+    async def _try_to_become_node(self) -> FolderInUse | None:
+        """Try to become the node. Return None on success, or the error that names the current holder.
 
-        A process that was forked from the node never takes its place: it cannot open the database.
+        A process that was forked from the node never takes over, because it cannot open the database.
         """
         if self.config.data is not None:
             if not can_open():
@@ -273,28 +277,28 @@ class SharedNode(node.Node):
 
     @property
     def _note(self) -> str:
-        """What processes with one folder must have in common, since each may become the node."""
+        """The settings that all processes on one folder must share, since any of them may become the node."""
         return f"listen={self.config.listen} http={self.config.http or None}"
 
-    async def _succeed(self) -> None:
-        """Be the node as soon as the process that is it has ended."""
-        said = ""
+    async def _take_over(self) -> None:
+        """Wait for the holder to exit, then become the node."""
+        logged = ""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             if self.command and last_command(str(self.config.data)) != self.command:
                 continue
             try:
-                if await self._try_to_enter() is None:
+                if await self._try_to_become_node() is None:
                     break
             except Exception as error:
-                # Another process may do better, and so may this one: a port is free a little later.
+                # Release the folder and retry. Another process may succeed, or a busy port may become free.
                 await self._close()
-                if str(error) != said:
-                    said = str(error)
+                if str(error) != logged:
+                    logged = str(error)
                     trace = None if isinstance(error, RaftoralError) else error
-                    log.error("this process cannot take over the node: %s", said, exc_info=trace)  # noqa: TRY400
-        # Calls that are under way go on by the socket, which is that of this process now.
-        self._asks = False
+                    log.error("this process cannot take over the node: %s", logged, exc_info=trace)  # noqa: TRY400
+        # Calls in flight continue through the socket, which this process now serves.
+        self._forwards = False
         log.info("this process has taken over node %d", self.id)
 
     async def _serve(self) -> str:
@@ -303,26 +307,26 @@ class SharedNode(node.Node):
             try:
                 self._local = LocalServer(node.Local(self, workers=True), path)
                 self.url = f"{UNIX}{path}"
-            except UsageError as error:  # Some file systems have no sockets.
+            except UsageError as error:  # Some file systems do not support Unix sockets.
                 log.warning("other processes and commands cannot use this node: %s", error)
         return await super()._serve()
 
     async def stop(self) -> None:
-        """See `raftoral.runtime.node.Node.stop`. A process that only calls the node returns at once."""
+        """See `raftoral.runtime.node.Node.stop`. In a process that only calls the node, this returns immediately."""
         if self._process != os.getpid():
-            return  # In a forked process nothing is left to stop.
+            return  # A forked child has nothing to stop.
         successor, self._successor = self._successor, None
         if successor is not None:
             successor.cancel()
             await asyncio.gather(successor, return_exceptions=True)
         await super().stop()
-        holder, self._holder, self._asks, self.url = self._holder, None, False, ""
+        holder, self._holder, self._forwards, self.url = self._holder, None, False, ""
         if holder is not None:
             await holder.close()
 
     async def _unserve(self) -> None:
         local, self._local = self._local, None
-        self.url = self._holder.url if self._asks and self._holder else ""
+        self.url = self._holder.url if self._forwards and self._holder else ""
         if local is not None:
             await local.close()
         await super()._unserve()
@@ -335,8 +339,8 @@ class SharedNode(node.Node):
     @property
     def id(self) -> int:
         """This node's number in the cluster."""
-        asked = self._asked
-        return super().id if asked is None else asked.node
+        holder = self._forward_to
+        return super().id if holder is None else holder.node
 
     async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
         """Leave the cluster permanently, then stop this node; only the process that is the node can do so.
@@ -344,7 +348,7 @@ class SharedNode(node.Node):
         Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
         then continues to leave.
         """
-        if self._asked is not None:
+        if self._forward_to is not None:
             raise UsageError("another process is the node; use `raftoral nodes leave`")
         await super().leave(timeout, grace=grace)
 
@@ -354,40 +358,40 @@ class SharedNode(node.Node):
         `NodeRemoved` means that the node was removed from its cluster.
         """
         if self.role == "client":
-            raise UsageError("a client has no node of its own that could fail")
+            raise UsageError("failed() is not available on a client, which has no node of its own")
         if self._successor is not None:
             await asyncio.shield(self._successor)
         return await super().failed()
 
     @property
-    def _asked(self) -> Holder | None:
-        """The process to ask, if this one is not the node."""
-        return self._holder if self._asks and self._process == os.getpid() else None
+    def _forward_to(self) -> Holder | None:
+        """The holder to forward calls to, or None if this process is the node."""
+        return self._holder if self._forwards and self._process == os.getpid() else None
 
     @property
     def _transport(self) -> Transport:
-        return self._asked or self._local_transport
+        return self._forward_to or self._local_transport
 
     async def schemas(self) -> list[Schemas]:
         """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them.
 
-        A process that is not the node knows those of its own workflows.
+        A process that is not the node returns the schemas of its own registered workflows.
         """
-        if self._asked is None:
+        if self._forward_to is None:
             return await super().schemas()
-        own = sorted(Loader(self.registry).python_definitions(), key=lambda each: each.version)
-        newest = {each.name: each for each in own}
+        local = sorted(Loader(self.registry).python_definitions(), key=lambda each: each.version)
+        newest = {each.name: each for each in local}
         return [schemas_of(definition, self.registry) for definition in newest.values()]
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
-        if self._asked is None:
+        if self._forward_to is None:
             return await super()._deploy_python(workflow)
         for view in await self.definitions():
             if (view.name, view.version) == (workflow.name, workflow.version):
-                if why := await self._asked.conflict(workflow):
-                    raise DefinitionRefused(why)
+                if reason := await self._forward_to.conflict(workflow):
+                    raise DefinitionRefused(reason)
                 return view
         raise UsageError(
-            f"{workflow.name} version {workflow.version} is not in the process that runs the workflows; register "
-            "it before the start, in every process"
+            f"{workflow.name} version {workflow.version} is not registered in the process that is the node; register "
+            "it in every process before starting the node"
         )

@@ -1,9 +1,8 @@
-"""The command line: `raftoral`.
+"""The entry point of the `raftoral` command.
 
-Exit codes: 0 done, 1 failed, 2 called wrongly, 3 there is no such thing, 4 in conflict with what
-there is, 5 not now: try again.
+Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict, 5 unavailable (try again).
 
-Everything is imported when a command needs it, so that `raftoral --help` answers at once.
+Modules are imported only when a command needs them, which keeps `raftoral --help` fast.
 """
 
 from __future__ import annotations
@@ -17,9 +16,11 @@ if TYPE_CHECKING:
 __all__ = ["main"]
 
 GRACE_S = 1.0
-"""How long cancelled activities may keep the process of a node that stops."""
+"""How long a stopping node's process waits for cancelled activities before it exits anyway."""
 
-CUT_OFF = "raftoral: the stop took longer than its grace; activities that still run are cut off"
+CUT_OFF_MESSAGE = (
+    "raftoral: the stop grace period has expired; activities that are still running are cut off"
+)
 
 
 def main(
@@ -28,10 +29,10 @@ def main(
     defaults: Mapping[str, Mapping[str, object]] | None = None,
     ends_process: bool = False,
 ) -> int:
-    """Run one command and return its exit code; errors are one message on stderr.
+    """Run one command and return its exit code. Errors are printed to stderr, without a traceback.
 
-    ``defaults`` replace those of the commands' parameters. Without ``argv``, or with ``ends_process``, the caller
-    exits afterwards.
+    ``defaults`` overrides the default values of the commands' parameters. If ``argv`` is None or ``ends_process``
+    is true, the caller must exit the process afterwards.
     """
     import gc
     import os
@@ -47,34 +48,34 @@ def main(
         if not sys.stdout.closed:  # the language server closes it
             sys.stdout.flush()
     except BrokenPipeError:
-        # The reader of our output has closed the pipe; the interpreter must not complain at exit.
+        # The reader closed the pipe. Redirect stdout so that the final flush at exit does not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     finally:
-        gc.enable()  # see `cli.sources`
+        gc.enable()  # `cli.sources` disables it
     if argv is None or ends_process:
-        _leave_threads(code)
-        # The process ends, and with it all that it made: the interpreter's last look for garbage
-        # would take a tenth of a short command.
+        _exit_if_threads_remain(code)
+        # The process is about to exit. Skip the interpreter's final garbage collection, which would add a tenth
+        # to the time of a short command.
         gc.freeze()
     return code
 
 
-def _leave_threads(code: int) -> None:
-    """End this process though activities in threads go on: their outcome is not used.
+def _exit_if_threads_remain(code: int) -> None:
+    """Exit the process if activity threads are still running after `GRACE_S`.
 
-    Python would wait for them, and so would the operator who stops the node.
+    Their results would be discarded anyway, and Python would block the shutdown until they finish.
     """
     import os
     import threading
     import time
 
-    left = [each for each in threading.enumerate() if each.name.startswith("raftoral-activity")]
-    until = time.monotonic() + GRACE_S
-    for thread in left:
-        thread.join(max(0.0, until - time.monotonic()))
-    if any(thread.is_alive() for thread in left):
-        print(CUT_OFF, file=sys.stderr, flush=True)
+    threads = [each for each in threading.enumerate() if each.name.startswith("raftoral-activity")]
+    deadline = time.monotonic() + GRACE_S
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    if any(thread.is_alive() for thread in threads):
+        print(CUT_OFF_MESSAGE, file=sys.stderr, flush=True)
         os._exit(code)
 
 
@@ -97,14 +98,14 @@ def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> i
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except RaftoralError as error:
-        from raftoral.cli.options import tell
+        from raftoral.cli.options import print_error
 
-        tell(str(error))
+        print_error(str(error))
         return _exit_code(error)
     except BrokenPipeError:
         raise
     except Exception as error:
-        return _unexpected(error)
+        return _report_unexpected(error)
     return 0
 
 
@@ -139,14 +140,16 @@ def _exit_code(error: Exception) -> int:
             return 1
 
 
-def _unexpected(error: Exception) -> int:
-    """Say what happened in one line; the traceback is shown on request."""
+def _report_unexpected(error: Exception) -> int:
+    """Report an unexpected exception in one line; add the traceback if RAFTORAL_LOG is debug."""
     import os
     import traceback
 
-    from raftoral.cli.options import tell
+    from raftoral.cli.options import print_error
 
-    tell(f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows where)")
+    print_error(
+        f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows the traceback)"
+    )
     if os.environ.get("RAFTORAL_LOG", "").lower() == "debug":
         traceback.print_exception(error)
     return 1

@@ -1,4 +1,4 @@
-"""`backup`, `restore`, `recover`: the ways back when a cluster is lost."""
+"""The `backup`, `restore` and `recover` commands, for disaster recovery."""
 
 from __future__ import annotations
 
@@ -20,16 +20,20 @@ if TYPE_CHECKING:
     from raftoral.storage.backup import BackupReader
     from raftoral.storage.base import Identity
 
-File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")]
+File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
 NewData = Annotated[
-    Path, typer.Option("--data", metavar="DIR", help="The new node's data folder; it must be free.")
+    Path,
+    typer.Option(
+        "--data", metavar="DIR", help="The new node's data folder; it must be empty or absent."
+    ),
 ]
 Name = Annotated[
-    str, typer.Option("--name", help="The new node's name; with TLS, that of its certificate.")
+    str,
+    typer.Option("--name", help="The new node's name; with TLS, it must match the certificate."),
 ]
 
-_PARKS = (
-    "{} park before their next at_most_once step, which may have been done already; "
+_PARKING_NOTICE = (
+    "{} park before their next at_most_once step, because it may already have run; "
     "`raftoral attention` lists them, and `raftoral resume RUN` runs the step"
 )
 
@@ -37,26 +41,28 @@ _PARKS = (
 def backup(file: File, node: Url = DEFAULT_URL) -> None:
     """Back up the running cluster to a new file.
 
-    The backup is a consistent snapshot. It contains all inputs and results of the runs and the tokens of
-    callbacks, so only you can read the file. An existing file is never replaced.
+    The backup is a consistent snapshot. It contains all run inputs, results and callback tokens, so the file is
+    readable only by you. An existing file is never overwritten.
     """
     from raftoral.errors import StorageFailed, Unavailable
     from raftoral.system import sync_file
 
     with client(node) as http:
         try:
-            there = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
-            refuse(f"{file} exists already, and a backup replaces no file; choose another name")
+            refuse(
+                f"{file} already exists, and a backup never overwrites a file; choose another name"
+            )
         except OSError as error:
             refuse(f"cannot write {file}: {error.strerror}")
         try:
-            with os.fdopen(there, "wb") as out, _progress("backing up", None) as advance:
+            with os.fdopen(descriptor, "wb") as out, _progress("backing up", None) as advance:
                 for part in http.backup():
                     advance(out.write(part))
                 out.flush()
-                sync_file(there)
-            groups, size = _check(file), file.stat().st_size
+                sync_file(descriptor)
+            groups, size = _verify(file), file.stat().st_size
         except OSError as error:
             file.unlink()
             raise StorageFailed(f"cannot write {file}: {error.strerror}") from None
@@ -74,9 +80,9 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
     print(f"{file}: {groups} groups, {size:,} bytes, checked")
 
 
-def _check(file: Path) -> int:
-    """Read a backup to its end; return how many groups it has."""
-    with _reading(file, "checking") as reader:
+def _verify(file: Path) -> int:
+    """Verify a backup by reading all of it, and return the number of groups."""
+    with _open_backup(file, "checking") as reader:
         count = 0
         for _, chunks in reader.groups():
             count += 1
@@ -86,20 +92,20 @@ def _check(file: Path) -> int:
 
 
 @contextmanager
-def _reading(file: Path, doing: str) -> Iterator[BackupReader]:
-    """Open a backup, which may be a pipe, and show how much of it is read."""
+def _open_backup(file: Path, label: str) -> Iterator[BackupReader]:
+    """Open a backup, which may be a pipe, and show the progress of reading it."""
     from raftoral.storage.backup import BackupReader
 
     try:
         source = file.open("rb")
     except OSError as error:
         refuse(f"cannot read {file}: {error.strerror}")
-    with source, _progress(doing, os.fstat(source.fileno()).st_size or None) as advance:
-        yield BackupReader(_Counted(source, advance), str(file))
+    with source, _progress(label, os.fstat(source.fileno()).st_size or None) as advance:
+        yield BackupReader(_CountingReader(source, advance), str(file))
 
 
-class _Counted:
-    """A file that reports how many bytes are read."""
+class _CountingReader:
+    """A file wrapper that passes the size of each read to a callback."""
 
     def __init__(self, file: BinaryIO, advance: Callable[[int], None]) -> None:
         self._file, self._advance = file, advance
@@ -111,8 +117,8 @@ class _Counted:
 
 
 @contextmanager
-def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """Yield a function that counts bytes; on a terminal, a line on stderr shows them until the end."""
+def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """Yield a callback that advances a progress bar by a number of bytes. The bar needs a terminal on stderr."""
     if not sys.stderr.isatty():
         yield lambda _: None
         return
@@ -121,28 +127,30 @@ def _progress(doing: str, total: int | None) -> Iterator[Callable[[int], None]]:
 
     clock = progress.TimeRemainingColumn() if total else progress.TimeElapsedColumn()
     columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), clock
-    with progress.Progress(doing, *columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(doing, total=total)
+    with progress.Progress(label, *columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task(label, total=total)
         yield lambda size: bar.advance(task, size)
 
 
 def restore(file: File, data: NewData, name: Name = "") -> None:
     """Create a new cluster from a backup.
 
-    This creates the data folder of its first node. Runs, results, schedules and definitions are as they were.
-    Other nodes join it with empty data folders.
+    This creates the data folder of the cluster's first node, with the runs, results, schedules and definitions of
+    the backup. Other nodes join with empty data folders.
     """
     from raftoral.errors import CorruptionError, PeerError
     from raftoral.runtime.backup.rebootstrap import make_folder
 
-    with _reading(file, "restoring") as reader:
+    with _open_backup(file, "restoring") as reader:
         try:
             identity = make_folder(data, reader.groups(), name)
-        except PeerError:  # A damaged chunk is met before the checksum at the end.
+        except PeerError:  # A damaged chunk fails to decode before the final checksum is reached.
             raise CorruptionError(f"the backup {file} is damaged; use another one") from None
-    print(f"{data} has the state of cluster {reader.head.cluster} at {_time(reader.head.at)}")
-    print(_PARKS.format("Live runs"))
-    _say_next(data, identity)
+    print(
+        f"{data} has the state of cluster {reader.head.cluster} at {_format_time(reader.head.at)}"
+    )
+    print(_PARKING_NOTICE.format("Live runs"))
+    _print_next_steps(data, identity)
 
 
 def recover(
@@ -165,55 +173,57 @@ def recover(
 ) -> None:
     """Recover from the loss of a majority of the nodes.
 
-    This first shows what is left and what may be lost, and changes nothing. With --force-new-cluster, the folder
-    becomes that of the first node of a new cluster. Stop all nodes of the old one before.
+    By default this only reports what survived and what may be lost. With --force-new-cluster, it converts the
+    data folder into the first node of a new cluster. Stop all nodes of the old cluster first.
     """
     from raftoral.runtime.backup.rebootstrap import check_free
     from raftoral.runtime.backup.recovery import Recovery
 
-    made, old = (data.with_name(data.name + end) for end in (".recovered", ".before-recovery"))
-    for folder in (made, old):
+    recovered, old = (data.with_name(data.name + end) for end in (".recovered", ".before-recovery"))
+    for folder in (recovered, old):
         check_free(folder)
     with Recovery([data, *(also or ())]) as recovery:
         for found in recovery.found:
-            print(_left(found))
+            print(_describe_group(found))
         if not force:
             print(
                 "Nothing was changed. If a majority of the nodes still exists, start those nodes instead. "
                 "If it is lost permanently, stop all other nodes and add --force-new-cluster"
             )
             return
-        identity = recovery.make_folder(made, name)
+        identity = recovery.make_folder(recovered, name)
     try:
         data.rename(old)
-        made.rename(data)
+        recovered.rename(data)
     except OSError as error:
-        fail(f"cannot rename {data}: {error.strerror}; the new data folder is {made}")
+        fail(f"cannot rename {data}: {error.strerror}; the new data folder is {recovered}")
     if not all(each.is_complete for each in recovery.found if each.group):
-        print(_PARKS.format("Live runs of groups with losses"))
-    print(f"{old} is the old data folder; delete it when all is well")
-    _say_next(data, identity)
+        print(_PARKING_NOTICE.format("Live runs in groups that may have lost data"))
+    print(f"{old} is the old data folder; delete it once the new cluster works")
+    _print_next_steps(data, identity)
 
 
-def _left(found: Found) -> str:
-    """Say what is left of a group, and what may be lost."""
+def _describe_group(found: Found) -> str:
+    """Return a line that describes what survived of a group and what may be lost."""
     if found.folder is None:
-        return f"group {found.group}: no folder has it, so ALL ITS RUNS ARE LOST"
-    left = f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "
-    left += f"{found.copies} of {found.voters} copies, the newest from {found.folder}"
+        return f"group {found.group}: not found in any data folder, so ALL ITS RUNS ARE LOST"
+    summary = (
+        f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "
+    )
+    summary += f"{found.copies} of {found.voters} copies, the newest from {found.folder}"
     if found.is_complete:
-        return f"{left}; nothing is lost"
-    return f"{left}; what the lost nodes have stored since {_time(found.at)} IS LOST"
+        return f"{summary}; nothing is lost"
+    return f"{summary}; anything that the lost nodes stored since {_format_time(found.at)} IS LOST"
 
 
-def _say_next(data: Path, identity: Identity) -> None:
+def _print_next_steps(data: Path, identity: Identity) -> None:
     print(
         f"It belongs to node {identity.node} ({identity.name}) of the new cluster {identity.cluster}. "
         f"Start it with `raftoral start --data {data}`; other nodes join with empty data folders"
     )
 
 
-def _time(at: int) -> str:
+def _format_time(at: int) -> str:
     from datetime import UTC, datetime
 
     return datetime.fromtimestamp(at // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

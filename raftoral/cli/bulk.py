@@ -1,4 +1,4 @@
-"""`count`, and `bulk`: one operation for all runs that fit a filter."""
+"""The `count` and `bulk` commands, which act on all runs that match a filter."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import typer
 from raftoral.cli.compatibility import LIVE, all_runs
 from raftoral.cli.options import (
     DEFAULT_URL,
+    AllowChangedCompensations,
     AsJson,
-    OtherUndo,
     Reason,
     Url,
     Where,
     client,
+    print_error,
     read_json,
     refuse,
-    split,
-    tell,
+    split_commas,
 )
 
 if TYPE_CHECKING:
@@ -34,12 +34,12 @@ app = typer.Typer(
 
 Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
-AT_ONCE: Final = 8
+CONCURRENCY: Final = 8
 
 
 def count(
     by: Annotated[
-        str, typer.Option("--by", help="Any of workflow, version, and status or step.")
+        str, typer.Option("--by", help="Fields to group by: workflow, version, and status or step.")
     ] = "workflow,status",
     where: Where = "",
     node: Url = DEFAULT_URL,
@@ -48,23 +48,23 @@ def count(
     """Count runs by status, workflow, version or step."""
     from raftoral.cli import render
 
-    names = split([by])
+    names = split_commas([by])
     with client(node) as http:
-        found = http.count(*names, where=where)
+        counts = http.count(*names, where=where)
     if as_json:
-        render.json(found)
+        render.json(counts)
     else:
         render.table(
             (*names, "runs"),
-            [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in found],
+            [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in counts],
         )
 
 
 @app.command()
 def retry(where: Where, yes: Yes = False, dry_run: DryRun = False, node: Url = DEFAULT_URL) -> None:
-    """Retry runs that did not complete. Repeating it retries only those that have failed again."""
+    """Retry runs that did not complete. Repeating the command retries only runs that failed again."""
     ended = ("failed", "cancelled", "terminated")
-    _each(
+    _apply_to_matching(
         "retry",
         where,
         ended,
@@ -83,12 +83,12 @@ def cancel(
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Cancel live runs. You can repeat it."""
+    """Cancel live runs. Safe to repeat."""
 
-    def do(http: Client, run: RunView) -> None:
+    def action(http: Client, run: RunView) -> None:
         http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}")
 
-    _each("cancel", where, LIVE, yes, dry_run, node, do)
+    _apply_to_matching("cancel", where, LIVE, yes, dry_run, node, action)
 
 
 @app.command()
@@ -97,16 +97,18 @@ def signal(
     where: Where,
     request: Annotated[
         str,
-        typer.Option("--id", help="A run gets the signal with this id once, so you can repeat it."),
+        typer.Option("--id", help="An idempotency key: each run receives the signal only once."),
     ],
-    payload: Annotated[str, typer.Option("--payload", metavar="JSON", help="Or @FILE.")] = "null",
+    payload: Annotated[
+        str, typer.Option("--payload", metavar="JSON", help="The value to send, or @FILE.")
+    ] = "null",
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Send a signal to live runs."""
     value = read_json(payload, "--payload")
-    _each(
+    _apply_to_matching(
         "signal",
         where,
         LIVE,
@@ -120,14 +122,16 @@ def signal(
 @app.command()
 def migrate(
     where: Where,
-    version: Annotated[int, typer.Option("--to", min=1, metavar="VERSION")],
-    other_undo: OtherUndo = False,
+    version: Annotated[
+        int, typer.Option("--to", min=1, metavar="VERSION", help="The version to migrate to.")
+    ],
+    other_undo: AllowChangedCompensations = False,
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Migrate live runs to another version, if their histories replay on it. You can repeat it."""
-    _each(
+    """Migrate live runs to another version, if their histories replay on it. Safe to repeat."""
+    _apply_to_matching(
         "migrate",
         where,
         LIVE,
@@ -138,16 +142,19 @@ def migrate(
     )
 
 
-def _each(
+def _apply_to_matching(
     verb: str,
     where: str,
     statuses: tuple[str, ...],
     yes: bool,
     dry_run: bool,
     node: str,
-    do: Callable[[Client, RunView], object],
+    action: Callable[[Client, RunView], object],
 ) -> None:
-    """Show which runs are affected, ask, and change exactly those; exit with 1 if one could not be changed."""
+    """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
+
+    Exits with 1 if the action fails for any run.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from raftoral.cli import render
@@ -158,7 +165,7 @@ def _each(
 
     def attempt(run: RunView) -> str:
         try:
-            do(http, run)
+            action(http, run)
         except (Forbidden, Unauthenticated):
             raise
         except RaftoralError as error:
@@ -174,14 +181,16 @@ def _each(
         for kind, number in Counter(kinds).most_common():
             render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
         print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}")
-        if dry_run or not runs or not (yes or typer.confirm("Go on?", abort=True, err=True)):
+        if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
             return
-        pool = ThreadPoolExecutor(AT_ONCE)
+        pool = ThreadPoolExecutor(CONCURRENCY)
         try:
-            failures = [*filter(None, render.followed(pool.map(attempt, runs), verb, len(runs)))]
+            failures = [
+                *filter(None, render.with_progress(pool.map(attempt, runs), verb, len(runs)))
+            ]
         finally:
             pool.shutdown(cancel_futures=True)
     for each in failures:
-        tell(each)
-    print(f"{len(runs) - len(failures):,} done, {len(failures):,} not")
+        print_error(each)
+    print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
     raise typer.Exit(1 if failures else 0)

@@ -1,4 +1,4 @@
-"""Canary deploys on the command line: the options for a share, and `versions compare`."""
+"""The options for canary deploys, and the `versions compare` command."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
 
 
-def _percentage(text: str) -> float:
-    if not (found := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,2})?) ?%?", str(text).strip())):
+def _parse_percentage(text: str) -> float:
+    if not (matched := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,2})?) ?%?", str(text).strip())):
         raise typer.BadParameter(f"write a percentage such as 5% or 0.25%, not {text!r}")
-    return float(found[1])
+    return float(matched[1])
 
 
-def _share(text: str) -> int:
-    if (number := _percentage(text)) > 100 or not number.is_integer():
+def _parse_share(text: str) -> int:
+    if (number := _parse_percentage(text)) > 100 or not number.is_integer():
         raise typer.BadParameter(f"a share is a whole percentage up to 100, not {text!r}")
     return int(number)
 
@@ -33,48 +33,54 @@ Share = Annotated[
     int,
     typer.Option(
         "--percent",
-        parser=_share,
+        parser=_parse_share,
         metavar="PERCENT",
-        help="The share of the new runs; the others take the active version before it.",
+        help="The share of new runs for this version; the rest use the previous active version.",
     ),
 ]
 MaxFailed = Annotated[
     float | None,
     typer.Option(
         "--max-failed",
-        parser=_percentage,
+        parser=_parse_percentage,
         metavar="PERCENT",
-        help="The failure limit of a version with a share, such as 5%. Beyond it the cluster rolls back.",
+        help="The failure limit for a canary, such as 5%. Above it, the cluster rolls the version back.",
     ),
 ]
 MinRuns = Annotated[
     int | None,
     typer.Option(
-        "--min-runs", min=1, help="How many runs must end before the limit applies (default: 20)."
+        "--min-runs",
+        min=1,
+        help="How many runs must finish before the limit applies (default: 20).",
     ),
 ]
 
 
 def compare(
     name: Annotated[
-        str, typer.Argument(metavar="NAME[@VERSION]", help="By default its newest version in use.")
+        str,
+        typer.Argument(
+            metavar="NAME[@VERSION]", help="The workflow; by default its newest version in use."
+        ),
     ],
     max_failed: Annotated[
         float | None,
         typer.Option(
             "--max-failed",
-            parser=_percentage,
+            parser=_parse_percentage,
             metavar="PERCENT",
-            help="Judge by this limit instead of the version's own.",
+            help="Use this failure limit instead of the version's own.",
         ),
     ] = None,
     min_runs: MinRuns = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Compare the runs of a version with those of the one before.
+    """Compare a version's runs with the previous version's.
 
-    Only runs count that started since its share was set. Parked runs count as failed. Exit code 0: within the limit, or there is none; 1: beyond it; 5: too early.
+    Only runs that started after its share was set are counted. Parked runs count as failed. Exit code 0: within
+    the failure limit, or no limit is set; 1: above the limit; 5: too few runs to judge.
     """
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line
@@ -88,7 +94,7 @@ def compare(
     else:
         columns = "share", "started", "completed", "failed", "parked", "live", "median"
         rows = [_row(name, each) for each in (view.baseline, view.canary)]
-        render.table((f"since {render.moment(view.since)}", *columns), rows)
+        render.table((f"since {render.timestamp(view.since)}", *columns), rows)
         for line in (*_failures(view), *callers, verdict_line(view)):
             render.line(line)
     raise typer.Exit(EXIT_CODES.get(view.verdict, 0))
@@ -114,15 +120,15 @@ def _failures(view: ComparisonView) -> Iterator[str]:
     from raftoral.runtime.explanations import plural
 
     for each in view.only_in_canary[:10]:
-        what = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)
+        cause = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)
         yield (
-            f"only in {view.name}@{view.canary.version}: {what}, {plural(each.runs, 'run')}: "
+            f"only in {view.name}@{view.canary.version}: {cause}, {plural(each.runs, 'run')}: "
             f"raftoral repl {quote(each.example)}"
         )
 
 
 def name_and_version(text: str) -> tuple[str, int]:
-    """Return the parts of ``order@2``; exit if it is written otherwise."""
+    """Parse a string such as ``order@2`` into name and version. Exits with 2 if it is malformed."""
     name, _, number = text.rpartition("@")
     if not name or not (number.isascii() and number.isdecimal() and len(number) < 10):
         refuse(f"a version is written as NAME@VERSION, such as order@2, not {text!r}")

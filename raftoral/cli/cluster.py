@@ -1,4 +1,4 @@
-"""`status`, `doctor`, `groups`, `replicas`, `upgrade`, `version`: what a cluster looks like, and what is wrong with it."""
+"""The cluster commands: `status`, `doctor`, `groups`, `replicas`, `upgrade` and `version`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import ClusterView, GroupView
 
 
-FEW: Final = 8
-"""So many groups are always shown one by one."""
+GROUPS_LISTED_MAX: Final = 8
+"""Healthy groups are listed individually up to this number, and summarized above it."""
 
 
 def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
@@ -31,7 +31,7 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if as_json:
         render.json(view)
         return
-    render.facts(
+    render.fields(
         [
             ("cluster", view.cluster),
             ("node", f"{view.node} {view.name}".strip()),
@@ -40,18 +40,18 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
             *_redundancy(view),
         ]
     )
-    _groups(view.groups)
+    _print_groups(view.groups)
     nodes.table(view.nodes)
     for each in view.warnings:
         render.line(f"{each.severity}: {each.text}", sys.stderr)
     if any(each.hint for each in view.warnings):
-        print("`raftoral doctor` says what to do", file=sys.stderr)
+        print("`raftoral doctor` suggests fixes", file=sys.stderr)
 
 
 def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Diagnose the cluster and suggest fixes.
 
-    Exit code 0: all is well (there may be notes); 1: there is an error or a warning, or no node responds.
+    Exit code 0: healthy (there may be notes); 1: there is an error or a warning, or no node responds.
     """
     from raftoral.errors import Unavailable
 
@@ -71,22 +71,25 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if any(each.severity != "note" for each in view.warnings):
         raise typer.Exit(1)
     if not as_json:
-        print(f"all is well (nodes: {len(view.nodes)}, groups: {len(view.groups)})")
+        print(f"the cluster is healthy (nodes: {len(view.nodes)}, groups: {len(view.groups)})")
 
 
 Why = Annotated[
-    bool, typer.Option("--why", help="Also show the replicas on each node, and what moves next.")
+    bool,
+    typer.Option("--why", help="Also show the replicas on each node, and the next planned move."),
 ]
 
 
-Every = Annotated[
+ShowAll = Annotated[
     bool,
-    typer.Option("--all", help="Show every group, not only those that change or have no leader."),
+    typer.Option(
+        "--all", help="Show every group, not only those that are changing or have no leader."
+    ),
 ]
 
 
 def groups(
-    node: Url = DEFAULT_URL, every: Every = False, why: Why = False, as_json: AsJson = False
+    node: Url = DEFAULT_URL, show_all: ShowAll = False, why: Why = False, as_json: AsJson = False
 ) -> None:
     """Show which nodes have which groups, and why."""
     with client(node) as http:
@@ -96,16 +99,16 @@ def groups(
     if as_json:
         render.json({"groups": view.groups, "plan": view.plan} if why else {"groups": view.groups})
         return
-    _groups(view.groups, every=every)
+    _print_groups(view.groups, show_all=show_all)
     if why:
         render.table(
-            ("node", "zone", "places", "state"),
+            ("node", "zone", "replicas", "state"),
             [
                 (
                     f"{n.id} {n.name}".strip(),
                     n.zone,
                     str(sum(n.id in each.meant for each in view.groups if each.id)),
-                    "leaving" if n.leaving else "up" if n.alive else "silent",
+                    "leaving" if n.leaving else "up" if n.alive else "unreachable",
                 )
                 for n in view.nodes
             ],
@@ -114,10 +117,11 @@ def groups(
 
 
 Count = Annotated[
-    int | None, typer.Argument(metavar="[3|5]", help="The new number; five survive two failures.")
+    int | None, typer.Argument(metavar="[3|5]", help="The new number of replicas per group.")
 ]
 NoWait = Annotated[
-    bool, typer.Option("--no-wait", help="Return at once; `raftoral groups` shows the progress.")
+    bool,
+    typer.Option("--no-wait", help="Return immediately; `raftoral groups` shows the progress."),
 ]
 
 
@@ -126,17 +130,18 @@ def replicas(
 ) -> None:
     """Show or change how many copies each group has: 3 or 5.
 
-    Three survive one failure, five survive two. The groups change a few at a time while runs continue. The command waits for that, as far as the nodes that
-    are up can do it. If you interrupt it, the change continues.
+    Three replicas survive one failure, five survive two. The groups are resized a few at a time while runs
+    continue. The command waits until the live nodes have made all the changes they can. If you interrupt it, the
+    resizing continues.
     """
     with client(node) as http:
         if count is not None:
             http.set_replicas(count)
-        view, shown = http.status(), 0
-        while count is not None and not no_wait and (left := _resizing(view)):
-            if left != shown:
-                shown = left
-                print(f"groups that have yet to change: {left}", file=sys.stderr, flush=True)
+        view, reported = http.status(), 0
+        while count is not None and not no_wait and (remaining := _count_resizing(view)):
+            if remaining != reported:
+                reported = remaining
+                print(f"groups left to resize: {remaining}", file=sys.stderr, flush=True)
             time.sleep(0.5)
             view = http.status()
     from raftoral.cli import render
@@ -144,14 +149,14 @@ def replicas(
     if as_json:
         render.json({"replicas": view.replicas, "survives": view.survives})
         return
-    render.facts(_redundancy(view))
+    render.fields(_redundancy(view))
     for each in view.warnings:
         if each.code in ("few_replicas", "node_silent", "no_majority"):
             render.line(f"{each.severity}: {each.text}. {each.hint}", sys.stderr)
 
 
-def _resizing(view: ClusterView) -> int:
-    """Return how many groups have too many voters, or too few although a node that is up could vote there."""
+def _count_resizing(view: ClusterView) -> int:
+    """Count the groups that have too many voters, or too few although a live node could be added."""
     up = {each.id for each in view.nodes if each.alive and not each.leaving}
     voting = {*view.groups[0].meant} | {node for each in view.groups for node in each.meant}
     return sum(
@@ -193,18 +198,18 @@ def upgrade(finish: Finish = False, node: Url = DEFAULT_URL, as_json: AsJson = F
         return
     render.table(
         ("node", "name", "state", "release"),
-        [(str(n.id), n.name, "up" if n.alive else "not heard", n.release) for n in view.nodes],
+        [(str(n.id), n.name, "up" if n.alive else "unreachable", n.release) for n in view.nodes],
     )
-    print(view.upgrade or "nothing is left to do: all nodes use what their release brought")
+    print(view.upgrade or "nothing to upgrade: all features of the nodes' release are enabled")
 
 
-def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
-    """Print one line a group; where there are many, only of those that a person should look at."""
+def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None:
+    """Print one row per group. If there are many healthy groups, summarize them unless ``show_all`` is set."""
     from raftoral.cli import render
 
-    complete = [each for each in views if each.id and _is_complete(each)]
-    if every or len(complete) <= FEW:
-        complete = []
+    healthy = [each for each in views if each.id and _is_healthy(each)]
+    if show_all or len(healthy) <= GROUPS_LISTED_MAX:
+        healthy = []
     render.table(
         (
             "group",
@@ -222,29 +227,29 @@ def _groups(views: Sequence[GroupView], *, every: bool = False) -> None:
                 str(g.id),
                 f"node {g.leader}" if g.leader else "none",
                 str(g.term),
-                f"{g.applied} of {g.commit}" if g.term else "not known",
+                f"{g.applied} of {g.commit}" if g.term else "unknown",
                 _numbers(g.members),
                 _numbers(g.learners),
                 _numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
                 str(g.live_runs) if g.term else "",
-                _numbers(g.behind) if every and any(g.behind) else "",
+                _numbers(g.behind) if show_all and any(g.behind) else "",
             )
             for g in views
-            if g not in complete
+            if g not in healthy
         ],
     )
-    if complete:
-        known = [each for each in complete if each.term]
-        where = "" if len(known) == len(complete) else f" in the {len(known)} that are known"
+    if healthy:
+        known = [each for each in healthy if each.term]
+        where = "" if len(known) == len(healthy) else f" in the {len(known)} whose state is known"
         live = sum(each.live_runs for each in known)
         print(
-            f"{len(complete)} more groups have all their members, and {live} live runs{where}; "
+            f"{len(healthy)} more groups have all their members, and {live} live runs{where}; "
             "`raftoral groups --all` shows them"
         )
 
 
-def _is_complete(group: GroupView) -> bool:
-    """Tell whether a group has the members that it is meant to have, and a leader if that is known."""
+def _is_healthy(group: GroupView) -> bool:
+    """Return whether a group has exactly its planned members and, if its state is known, a leader."""
     has_members = sorted(group.members) == group.meant and not group.learners
     return has_members and bool(group.leader or not group.term)
 

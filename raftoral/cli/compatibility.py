@@ -1,6 +1,6 @@
-"""Whether live runs could go on with other code: their histories are replayed, and equal ones are shown once.
+"""Check whether runs are compatible with new code by replaying their histories on it.
 
-Only histories are read; nothing in the cluster changes.
+Runs with the same sequence of steps and the same outcome are reported together. The cluster is not modified.
 """
 
 from __future__ import annotations
@@ -10,58 +10,77 @@ from contextlib import suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.cli.options import tell
+from raftoral.cli.options import print_error
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Iterator
+    from collections.abc import Hashable, Iterable, Iterator, Sequence
 
     from raftoral.client.clients import Client
     from raftoral.runtime.views import CheckView, HistoryView, RunView, Status
     from raftoral.testing.histories import Code
 
 LIVE: Final[tuple[Status, ...]] = ("running", "paused", "parked")
-ENDED: Final = 10
-PAGE: Final = 200
-SAID_ABOVE_S: Final = 5.0
-LONGEST_S: Final = 5.0
-"""How long code may compute between two steps."""
+FINISHED_RUNS_MAX: Final = 10
+PAGE_SIZE: Final = 200
+REPORT_AFTER_S: Final = 5.0
+WATCHDOG_TIMEOUT_S: Final = 5.0
+"""How long workflow code may compute between two steps before the watchdog interrupts it."""
 
 
 class Shape(NamedTuple):
-    """Live runs that have come to the same step on the same way; ``example`` is the id of one.
+    """Runs of one version whose histories have the same sequence of steps, and their replay result.
 
-    ``misfit`` says where the code leaves that run's history, as lines; empty if it repeats it.
-    With ``other_undo`` it repeats it, but would undo a completed step in another way.
+    ``example`` is the id of one of the runs. ``divergence`` describes, as lines, where the code diverges from that
+    run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history
+    replays, but the code would compensate a completed step differently.
     """
 
     version: int
     example: str
     runs: int
     steps: int
-    misfit: list[str]
-    other_undo: bool = False
+    divergence: list[str]
+    changes_compensation: bool = False
     encrypted: bool = False
 
     def view(self, kind: str = "live") -> CheckView:
-        """Return the result as a view; ``kind`` is live or ended."""
+        """Return the result as a view. ``kind`` is "live" or "ended"."""
         from raftoral.runtime.views import CheckView
 
         head = kind, self.version, self.example, self.runs, self.steps
-        return CheckView(*head, not self.misfit, "".join(self.misfit[:1]))
+        return CheckView(*head, not self.divergence, "".join(self.divergence[:1]))
 
     def line(self) -> str:
-        """Return what people read: which runs, and where the code leaves their history."""
-        return self.view().summary
+        """Return a one-line summary of the runs, and of where the code diverges from their history."""
+        if not self.divergence:
+            return compatible_line([self])
+        which = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
+        return f"{_subject(self.runs, [self.version], which)} incompatible: {self.divergence[0]}"
+
+
+def compatible_line(compatible: Sequence[Shape]) -> str:
+    """Return one line that summarizes all ``compatible`` shapes, of which there must be at least one."""
+    runs = sum(shape.runs for shape in compatible)
+    versions = sorted({shape.version for shape in compatible})
+    return f"{_subject(runs, versions, compatible[0].example)} compatible"
+
+
+def _subject(runs: int, versions: Sequence[int], example: str) -> str:
+    """Return the start of a sentence about runs: ``2 runs of version 1 (such as o-2) are``."""
+    of = f"version{'s' * (len(versions) > 1)} {', '.join(map(str, versions))}"
+    if runs == 1:
+        return f"1 run of {of} ({example}) is"
+    return f"{runs:,} runs of {of} (such as {example}) are"
 
 
 def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
-    """Yield all runs with one of these statuses; the filters are those of `Client.list`."""
+    """Yield all runs that have one of ``statuses``. ``filters`` are passed to `Client.list`."""
     for status in statuses:
         after = None
         while True:
-            page = http.list(status, limit=PAGE, after=after, **filters)
+            page = http.list(status, limit=PAGE_SIZE, after=after, **filters)
             yield from page
-            if len(page) < PAGE:
+            if len(page) < PAGE_SIZE:
                 break
             after = page.after
 
@@ -69,38 +88,44 @@ def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[
 def live_histories(
     http: Client, name: str, version: int | None = None, *, sample: bool = False
 ) -> Iterator[tuple[HistoryView, int]]:
-    """Yield the histories of all live runs of a workflow, each with how many runs it stands for.
+    """Yield (history, number of runs it represents) for the live runs of a workflow.
 
-    That is one, or with ``sample`` all that have equally many events and wait for the same.
+    The number is 1 unless ``sample`` is set. Then one history represents all runs that have the same version,
+    event count and ``waiting_for``.
     """
     from raftoral.cli import render
     from raftoral.errors import ResultExpired, UnknownRun
 
-    def place(run: RunView) -> tuple[int, int, str]:
+    def position(run: RunView) -> tuple[int, int, str]:
         return run.version, run.events, run.waiting_for
 
-    runs = sorted(all_runs(http, LIVE, name=name, version=version), key=place)
-    alike = [[*group] for _, group in groupby(runs, place)] if sample else [[run] for run in runs]
-    began = time.monotonic()
-    for group in render.followed(alike, f"replaying the live runs of {name}", len(alike)):
+    runs = sorted(all_runs(http, LIVE, name=name, version=version), key=position)
+    batches = (
+        [[*group] for _, group in groupby(runs, position)] if sample else [[run] for run in runs]
+    )
+    started = time.monotonic()
+    for group in render.with_progress(batches, f"replaying the live runs of {name}", len(batches)):
         try:
             yield http.history(group[0].id), len(group)
         except (ResultExpired, UnknownRun):
-            continue  # It has ended and was forgotten meanwhile.
-    took = time.monotonic() - began
-    if len(alike) < len(runs):
-        tell(
-            f"only one run of each shape was read: {len(alike):,} of {len(runs):,} live runs of {name}"
+            continue  # The run has finished and been deleted since it was listed.
+    elapsed = time.monotonic() - started
+    if len(batches) < len(runs):
+        print_error(
+            f"sampled {len(batches):,} of {len(runs):,} live runs of {name}, one for each point that runs have reached"
         )
-    elif took > SAID_ABOVE_S:
-        tell(f"{len(runs):,} live runs of {name} were replayed in {took:.0f} s")
+    elif elapsed > REPORT_AFTER_S:
+        print_error(f"{len(runs):,} live runs of {name} were replayed in {elapsed:.0f} s")
 
 
 def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]]:
-    """Yield the histories of the last runs of a workflow that have completed or failed, if the caller may read them."""
+    """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
     from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
 
-    for run in [*http.list("completed", name, ENDED), *http.list("failed", name, ENDED)]:
+    for run in [
+        *http.list("completed", name, FINISHED_RUNS_MAX),
+        *http.list("failed", name, FINISHED_RUNS_MAX),
+    ]:
         with suppress(CodecFailed, Forbidden, ResultExpired, UnknownRun):
             yield http.history(run.id), 1
 
@@ -108,35 +133,35 @@ def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]
 def shapes(
     histories: Iterable[tuple[HistoryView, int]], code: Code, *, other_undo: bool = False
 ) -> list[Shape]:
-    """Replay histories on ``code``; return what came of them, those that do not fit first.
+    """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
-    Code does not fit either if it would undo a completed step in another way; ``other_undo`` accepts that.
+    Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
     """
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.watchdog import Watchdog
     from raftoral.testing.histories import misfit, undo_differs
 
-    found: dict[Hashable, Shape] = {}
-    watchdog = Watchdog(LONGEST_S)
+    by_key: dict[Hashable, Shape] = {}
+    watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
         for history, runs in histories:
-            wrong = misfit(history, code, watchdog)
-            undo = "" if wrong or other_undo else undo_differs(history, code)
+            divergence = misfit(history, code, watchdog)
+            compensation_diff = "" if divergence or other_undo else undo_differs(history, code)
             events = map(decode, history.events)
-            way = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
-            key = history.version, way, not wrong, undo
+            steps = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
+            key = history.version, steps, not divergence, compensation_diff
             first = Shape(
                 history.version,
                 history.run_id,
                 0,
-                len(way),
-                [undo] if undo else wrong,
-                bool(undo),
+                len(steps),
+                [compensation_diff] if compensation_diff else divergence,
+                bool(compensation_diff),
                 bool(history.stored),
             )
-            known = found.get(key, first)
-            found[key] = known._replace(runs=known.runs + runs)
+            shape = by_key.get(key, first)
+            by_key[key] = shape._replace(runs=shape.runs + runs)
     finally:
         watchdog.stop()
-    return sorted(found.values(), key=lambda one: (not one.misfit, -one.runs, one.example))
+    return sorted(by_key.values(), key=lambda one: (not one.divergence, -one.runs, one.example))

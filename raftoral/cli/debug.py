@@ -1,4 +1,4 @@
-"""`repl`, `debug` and `dap` start the debugger; `demo` is a program of its own too."""
+"""The debugger commands `repl`, `debug` and `dap`, and the `demo` command."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, Url, refuse, tell
+from raftoral.cli.options import DEFAULT_URL, Url, print_error, refuse
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,18 +24,21 @@ _TARGET = typer.Argument(
     help="An exported history (.rhx), a `.rwf` or `.py` file, or the id of a run.",
 )
 On = Annotated[
-    str | None, typer.Option("--on", metavar="FILE|vN", help="Other code to replay it on.")
+    str | None,
+    typer.Option("--on", metavar="FILE|vN", help="Replay the history on this code or version."),
 ]
 App = Annotated[
     str | None,
     typer.Option(
-        "--app", metavar="FILE.py[:NAME]", help="Where Python workflows and activities are."
+        "--app",
+        metavar="FILE.py[:NAME]",
+        help="The application with the Python workflows and activities.",
     ),
 ]
 
 
 class Format(Enum):
-    """How the outcome of a script is printed."""
+    """The output format for the results of a script."""
 
     TEXT = "text"
     TAP = "tap"
@@ -62,28 +65,28 @@ def repl(
     generation: Annotated[
         int | None,
         typer.Option(
-            "--generation", min=0, metavar="N", help="An earlier one of a run that began anew."
+            "--generation", min=0, metavar="N", help="Open an earlier generation of the run."
         ),
     ] = None,
     demo: Annotated[
-        bool, typer.Option("--demo", help="Open a sample run; it needs nothing.")
+        bool, typer.Option("--demo", help="Open a sample run; no node is needed.")
     ] = False,
     lines: Annotated[
-        bool, typer.Option("--lines", help="Line by line like pdb, not the full screen.")
+        bool, typer.Option("--lines", help="Use a line-based prompt like pdb, not the full screen.")
     ] = False,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Try and debug a workflow or a run: step forwards and back.
 
-    A file is reloaded when you save it. Only the command `deploy` changes a cluster, and it asks first. Type `help`
-    for the commands. Exit code 1: nothing could be opened.
+    A file is reloaded when you save it. Only the REPL's `deploy` command changes a cluster, and it prompts first.
+    Type `help` for the commands. Exit code 1: the target could not be opened.
     """
     from raftoral.errors import RaftoralError
     from raftoral_repl.app import Pipe, converse
     from raftoral_repl.opening import DEMO
 
     if demo and target:
-        refuse("--demo opens a run of its own; leave one of both out")
+        refuse("--demo opens a sample run, so it cannot be combined with a file or run")
     with _session(node, app) as session:
         problem, session.may_deploy = "", True
         try:
@@ -112,16 +115,17 @@ def repl(
 def debug(
     target: Annotated[str, _TARGET],
     script: Annotated[
-        str, typer.Option("--script", metavar="FILE", help="Commands of the debugger; - for stdin.")
+        str,
+        typer.Option("--script", metavar="FILE", help="A file of debugger commands; - for stdin."),
     ],
     on: On = None,
     app: App = None,
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Run a script of the debugger, and check what it expects.
+    """Run a debugger script and check its expectations.
 
-    Exit code 1: an `expect` fails; 2: the code does not follow the history; 3: the script or the history is bad.
+    Exit code 1: an `expect` failed; 2: the code diverges from the history; 3: the script or the history is invalid.
     """
     from raftoral.errors import RaftoralError
     from raftoral.textfiles import NotText, read_stdin, read_text
@@ -132,35 +136,36 @@ def debug(
             text = read_stdin() if script == "-" else read_text(Path(script))
             session.open(target, on)
         except (OSError, NotText, RaftoralError) as error:
-            tell(
+            print_error(
                 str(error) if isinstance(error, RaftoralError) else f"cannot read {script}: {error}"
             )
             raise typer.Exit(BAD_SCRIPT) from None
-        with redirect_stdout(sys.stderr):  # What the user's code prints is no part of the report.
-            done = [*run_script(session, text.splitlines())]
-    _report(script, done, output)
-    raise typer.Exit(max((each.code for each in done), default=0))
+        with redirect_stdout(sys.stderr):  # Keep the output of user code out of the report.
+            results = [*run_script(session, text.splitlines())]
+    _report(script, results, output)
+    raise typer.Exit(max((each.code for each in results), default=0))
 
 
-def _report(script: str, done: list[Checked], output: Format) -> None:
+def _report(script: str, results: list[Checked], output: Format) -> None:
     from raftoral.cli import render, test_reports
-    from raftoral.cli.testing import Tested, Tried
+    from raftoral.cli.testing import CaseResult, FileResult
     from raftoral_repl.words import printable
 
     if output is Format.JSON:
-        render.json([each._asdict() for each in done])
+        render.json([each._asdict() for each in results])
     elif output is Format.TEXT:
-        for each in done:
-            wrong = [f"FAILED {script}:{each.line}: {each.wrong}"] * bool(each.code)
-            for line in printable([each.prompt + each.command, *each.output, *wrong]):
+        for each in results:
+            failure = [f"FAILED {script}:{each.line}: {each.wrong}"] * bool(each.code)
+            for line in printable([each.prompt + each.command, *each.output, *failure]):
                 print(line.text)
     else:
-        checks = [each for each in done if each.code or each.command.startswith("expect")]
-        tried = (
-            Tried(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code)) for c in checks
+        checks = [each for each in results if each.code or each.command.startswith("expect")]
+        cases = (
+            CaseResult(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code))
+            for c in checks
         )
         write = test_reports.tap if output is Format.TAP else test_reports.junit
-        print(write([Tested(script, tuple(tried))]).rstrip())
+        print(write([FileResult(script, tuple(cases))]).rstrip())
 
 
 def dap(node: Url = DEFAULT_URL) -> None:
@@ -173,9 +178,9 @@ def dap(node: Url = DEFAULT_URL) -> None:
 
 
 def demo(
-    runs: Annotated[int, typer.Option("--runs", min=3, max=600, help="How many runs.")] = 60,
+    runs: Annotated[int, typer.Option("--runs", min=3, max=600, help="The number of runs.")] = 60,
     keep: Annotated[
-        bool, typer.Option("--keep", help="Keep the folder of the cluster and print its path.")
+        bool, typer.Option("--keep", help="Keep the cluster's folder and print its path.")
     ] = False,
     agent: Annotated[
         bool,

@@ -1,4 +1,4 @@
-"""`dev`: one node for development, whose workflows are those of the files as they are saved."""
+"""The `dev` command: run a single development node that reloads workflows when their files change."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ def dev(
 ) -> None:
     """Start one node for development.
 
-    When you save a file, its workflows have the new code at once, under the same version. Live runs
-    continue with it if their histories replay on it; the others are listed and wait for compatible code.
+    When you save a file, its workflows are reloaded immediately, under the same version. Live runs continue on
+    the new code if their histories replay on it. The other runs are listed, and wait for compatible code.
     """
     host_port(http, "--http")
-    texts = [Path(file) for file in files or () if file.endswith(".rwf")]
+    rwf_files = [Path(file) for file in files or () if file.endswith(".rwf")]
     apps = [file for file in files or () if not file.endswith(".rwf")]
     if len(apps) > 1:
-        refuse(f"name one Python application, not {' and '.join(apps)}")
-    for path in (*texts, *(Path(app.partition(":")[0]) for app in apps if ".py" in app)):
+        refuse(f"give only one Python application, not {' and '.join(apps)}")
+    for path in (*rwf_files, *(Path(app.partition(":")[0]) for app in apps if ".py" in app)):
         if not path.is_file():
-            refuse(f"there is no file {path}")
+            refuse(f"file {path} not found")
     import asyncio
 
     from raftoral.cli import logs
@@ -49,7 +49,7 @@ def dev(
     logs.set_up("info")
     try:
         require_unix()
-        work = develop(apps[0] if apps else "", texts, data, http)
+        work = develop(apps[0] if apps else "", rwf_files, data, http)
         asyncio.run(until_signal(work, STOP_GRACE_S))
     except UsageError as error:
         refuse(str(error))

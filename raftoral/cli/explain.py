@@ -1,4 +1,4 @@
-"""`explain`: what a code means, with a wrong example and the right one."""
+"""The `explain` command: describe a diagnostic code, with a wrong and a right example."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 def explain(
     code: Annotated[
-        str | None, typer.Argument(metavar="[CODE]", help="Such as RWF0201 or RPY03.")
+        str | None, typer.Argument(metavar="[CODE]", help="A code, such as RWF0201 or RPY03.")
     ] = None,
 ) -> None:
     """Explain a diagnostic code of the compiler or linter.
 
-    Without one, list them all.
+    Without CODE, list all codes.
     """
     from raftoral.lang.pages import pages
     from raftoral.lint.codes import explanations
@@ -41,12 +41,13 @@ def explain(
         from raftoral.lang.diagnostics import did_you_mean
 
         hint = did_you_mean(wanted, [*rwf, *python], "`raftoral explain` lists them")
-        refuse(f"there is no code {code}; {hint}")
+        refuse(f"unknown code {code}; {hint}")
 
 
-def _markdown(one: Explanation) -> str:
-    wrong, right = (f"```python\n{text}\n```" for text in (one.wrong, one.right))
-    return f"# {one.code}: {one.title}\n\n{one.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"
+def _markdown(explanation: Explanation) -> str:
+    wrong, right = (f"```python\n{text}\n```" for text in (explanation.wrong, explanation.right))
+    heading = f"# {explanation.code}: {explanation.title}"
+    return f"{heading}\n\n{explanation.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"
 
 
 def _show(text: str) -> None:

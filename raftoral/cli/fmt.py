@@ -1,4 +1,4 @@
-"""`fmt`: gives `.rwf` files their canonical layout."""
+"""The `fmt` command: format `.rwf` files."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ def fmt(
 ) -> None:
     """Format `.rwf` files.
 
-    There are no style options. Deprecated syntax is replaced, with the same meaning. Files are rewritten
-    in place, standard input is formatted to standard output. Exit code 0: done; 1: a file does not parse (it is left unchanged), or
-    --check found something to change.
+    There are no style options. Deprecated syntax is replaced with its current equivalent. Files are rewritten in
+    place; standard input is formatted to standard output. Exit code 0: success; 1: a file has a syntax error (it
+    is left unchanged), or --check found a file that would change.
     """
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.format import format_source, modernized
@@ -36,12 +36,12 @@ def fmt(
 
     broken = 0
     changed: list[str] = []
-    found = sources(paths)
-    for source in found:
+    files = sources(paths)
+    for source in files:
         diagnostics = Diagnostics()
         clean = source.clean()
         text = format_source(modernized(clean), diagnostics)
-        # A line that is not finished may parse together with the next one. Joining them would hide that.
+        # An incomplete line may parse together with the next line. Formatting would join them and hide the error.
         reports = diagnostics.all() if text in (None, source.text) else explained(clean).reports
         if text is None or reports:
             print(render_all(reports, clean), file=sys.stderr, end="")
@@ -61,14 +61,14 @@ def fmt(
                 rewrite(Path(source.path), text)
                 print(f"formatted {source.path}")
     if paths != [STDIN]:
-        print(_summary(len(found), len(changed), broken, dry=check or diff), file=sys.stderr)
+        print(_summary(len(files), len(changed), broken, dry=check or diff), file=sys.stderr)
     if broken or (check and changed):
         raise typer.Exit(1)
 
 
 def _summary(count: int, changed: int, broken: int, *, dry: bool) -> str:
     verb = "would be changed" if dry else "changed"
-    words = [f"{changed} {verb}", f"{count - changed - broken} left as they are"]
+    words = [f"{changed} {verb}", f"{count - changed - broken} unchanged"]
     if broken:
         words.append(f"{broken} with errors")
     return f"{count} file{'s' if count != 1 else ''}: {', '.join(words)}"

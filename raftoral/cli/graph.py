@@ -1,4 +1,4 @@
-"""`graph`: draws a workflow."""
+"""The `graph` command: draw a workflow as a diagram."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Form(Enum):
-    """What is written."""
+    """The output format."""
 
     MERMAID = "mermaid"
     SVG = "svg"
@@ -37,22 +37,23 @@ def graph(
         ),
     ] = None,
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", metavar="FILE", help="Where to write it.")
+        Path | None,
+        typer.Option("--output", "-o", metavar="FILE", help="Write to this file, not stdout."),
     ] = None,
 ) -> None:
-    """Draw a workflow as Mermaid text or as an SVG picture.
+    """Draw a workflow as Mermaid text or as an SVG image.
 
     The file must parse; it need not pass every check.
     """
-    found = sources([file])
-    if len(found) != 1:
-        refuse(f"{file} holds {len(found)} files; name one of them")
-    source = found[0].clean()
-    chosen = _chosen(_workflows(source), workflow, file)
+    files = sources([file])
+    if len(files) != 1:
+        refuse(f"{file} contains {len(files)} files; name one of them")
+    source = files[0].clean()
+    selected = _choose(_workflows(source), workflow, file)
     from raftoral.errors import UsageError
 
     try:
-        text = _drawn(chosen, source, form)
+        text = _draw(selected, source, form)
     except UsageError as error:
         fail(str(error))
     if output is None:
@@ -65,7 +66,7 @@ def graph(
 
 
 def _workflows(source: Source) -> list[ast.WorkflowDef]:
-    """Return the workflows that a source has the steps of; its mistakes end the command."""
+    """Return the workflows that have a body in ``source``. Exits with 1 on a syntax error."""
     import sys
 
     from raftoral.lang import ast
@@ -81,22 +82,22 @@ def _workflows(source: Source) -> list[ast.WorkflowDef]:
     return [one for one in tree.items if isinstance(one, ast.WorkflowDef) and one.block]
 
 
-def _chosen(found: Sequence[ast.WorkflowDef], name: str | None, file: str) -> ast.WorkflowDef:
+def _choose(workflows: Sequence[ast.WorkflowDef], name: str | None, file: str) -> ast.WorkflowDef:
     if name is not None:
-        named = [one for one in found if one.name.text == name]
+        named = [workflow for workflow in workflows if workflow.name.text == name]
         if not named:
-            known = ", ".join(one.name.text for one in found) or "none"
+            known = ", ".join(workflow.name.text for workflow in workflows) or "none"
             refuse(f"there is no workflow {name} in {file}; it has {known}")
-        return max(named, key=lambda one: one.version or 0)
-    if not found:
+        return max(named, key=lambda workflow: workflow.version or 0)
+    if not workflows:
         refuse(f"there is no workflow in {file}")
-    if len(found) > 1:
-        names = ", ".join(dict.fromkeys(one.name.text for one in found))
-        refuse(f"{file} has several workflows; choose one by --workflow: {names}")
-    return found[0]
+    if len(workflows) > 1:
+        names = ", ".join(dict.fromkeys(workflow.name.text for workflow in workflows))
+        refuse(f"{file} has several workflows; choose one with --workflow: {names}")
+    return workflows[0]
 
 
-def _drawn(workflow: ast.WorkflowDef, source: Source, form: Form) -> str:
+def _draw(workflow: ast.WorkflowDef, source: Source, form: Form) -> str:
     if form is Form.MERMAID:
         from raftoral.lang.graph.mermaid import mermaid
 

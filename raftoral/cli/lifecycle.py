@@ -1,4 +1,4 @@
-"""`cancel`, `terminate`, `skip`, `pause`, `resume`, `retry`, `fork`: how runs stop and go on."""
+"""The commands that control a run: `cancel`, `terminate`, `skip`, `pause`, `resume`, `retry` and `fork`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from raftoral.cli.options import (
     RunIdArgument,
     Url,
     client,
-    done,
+    report_success,
 )
+from raftoral.replay.text import visible
 
 
 def cancel(
@@ -27,11 +28,11 @@ def cancel(
 ) -> None:
     """Cancel a run; it may clean up first.
 
-    `Cancelled` is raised at the step where its workflow waits, compensations run, then it ends.
+    `Cancelled` is raised at the step where the workflow is waiting. Compensations run, and then the run ends.
     """
     with client(node) as http:
         http.cancel(run_id, reason=reason, request=request)
-    done(
+    report_success(
         f"run {run_id} is being cancelled; `raftoral show {run_id}` shows when it has ended",
         as_json,
     )
@@ -44,13 +45,13 @@ def terminate(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Terminate a run at once.
+    """Terminate a run immediately.
 
-    Its workflow does not clean up, and no compensations run.
+    The workflow does not clean up, and no compensations run.
     """
     with client(node) as http:
         http.terminate(run_id, reason=reason, request=request)
-    done(f"run {run_id} has ended", as_json)
+    report_success(f"run {run_id} has ended", as_json)
 
 
 def skip(
@@ -68,11 +69,11 @@ def skip(
 ) -> None:
     """Skip a compensation that cannot succeed.
 
-    The run continues as if it had completed, so undo the step yourself.
+    The run continues as if the compensation had completed, so you must reverse the step's effects yourself.
     """
     with client(node) as http:
         http.skip(run_id, step, reason=reason, request=request)
-    done(f"run {run_id} continues without `{step}`", as_json)
+    report_success(f"run {run_id} continues without `{step}`", as_json)
 
 
 def pause(
@@ -88,7 +89,7 @@ def pause(
     """
     with client(node) as http:
         http.pause(run_id, reason=reason, request=request)
-    done(f"run {run_id} is paused; `raftoral resume {run_id}` continues it", as_json)
+    report_success(f"run {run_id} is paused; `raftoral resume {run_id}` continues it", as_json)
 
 
 def resume(
@@ -100,27 +101,32 @@ def resume(
     """Resume a paused run."""
     with client(node) as http:
         http.resume(run_id, request=request)
-    done(f"run {run_id} continues", as_json)
+    report_success(f"run {run_id} continues", as_json)
 
 
 def retry(
     run_id: RunIdArgument,
     new_key: Annotated[
         bool,
-        typer.Option("--new-key", help="Give the steps that are attempted again new keys."),
+        typer.Option("--new-key", help="Use new idempotency keys for the retried steps."),
     ] = False,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
     """Retry a run that failed, was cancelled or was terminated.
 
-    It keeps the results of completed steps. The step that failed is attempted again, with the same
-    idempotency key, and so are steps that were compensated, with new keys. If a compensation failed, the
-    run continues with that.
+    The results of completed steps are kept. The failed step is attempted again with the same idempotency key.
+    Steps that were compensated are repeated with new keys. If a compensation failed, the run continues with that
+    compensation.
     """
     with client(node) as http:
-        generation = http.retry(run_id, new_keys=new_key)
-    done(f"run {run_id} continues, as generation {generation}", as_json, {"generation": generation})
+        view = http.show(run_id)
+        generation = http.retry(run_id, generation=view.generation, new_keys=new_key)
+    # A run that was cancelled or terminated, or that failed outside a step, has no failed step.
+    start = f" from step `{visible(view.standing[0].path)}`" if view.standing else ""
+    report_success(
+        f"retrying {run_id}{start} (generation {generation})", as_json, {"generation": generation}
+    )
 
 
 def fork(
@@ -131,7 +137,7 @@ def fork(
             "--at",
             min=1,
             metavar="N",
-            help="Keep its first N events; `raftoral history` numbers them.",
+            help="Copy the first N events; `raftoral history` numbers them.",
         ),
     ],
     new_id: Annotated[
@@ -151,5 +157,5 @@ def fork(
     Prints the id of the new run.
     """
     with client(node) as http:
-        made = http.fork(run_id, at, new_id=new_id, version=version)
-        done(made.id, as_json, made.status() if as_json else None)
+        forked = http.fork(run_id, at, new_id=new_id, version=version)
+        report_success(forked.id, as_json, forked.status() if as_json else None)

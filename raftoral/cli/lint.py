@@ -1,4 +1,4 @@
-"""`lint`: finds what makes Python workflows unrepeatable, before they run."""
+"""The `lint` command: find nondeterminism in Python workflows by static analysis."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Format(Enum):
-    """How the findings are printed."""
+    """The output format."""
 
     TEXT = "text"
     JSON = "json"
@@ -28,23 +28,21 @@ def lint(
         list[str] | None,
         typer.Argument(
             metavar="[PATH|MODULE:NAME]...",
-            help="Files, folders, or a workflow or registry by its name. Default: this folder.",
+            help="Files, folders, or the import name of a workflow or registry. Default: the current folder.",
         ),
     ] = None,
-    output: Annotated[
-        Format, typer.Option("--format", help="For people, for programs, or for code hosts.")
-    ] = Format.TEXT,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
 ) -> None:
     """Check that Python workflows are deterministic.
 
-    Files are only read; MODULE:NAME and FILE.py:NAME are imported. Exits with 1 if there are errors.
+    Files and folders are only parsed; MODULE:NAME and FILE.py:NAME are imported. Exits with 1 if there are errors.
     """
     from raftoral.lint.check import Checked
 
-    found = [_checked(target) for target in targets or ["."]]
-    reports = {report.source.path: report for one in found for report in one.reports}
+    results = [_lint_target(target) for target in targets or ["."]]
+    reports = {report.source.path: report for one in results for report in one.reports}
     checked = Checked(
-        tuple(name for one in found for name in one.workflows), tuple(reports.values())
+        tuple(name for one in results for name in one.workflows), tuple(reports.values())
     )
     match output:
         case Format.TEXT:
@@ -56,14 +54,14 @@ def lint(
     raise typer.Exit(1 if checked.has_errors else 0)
 
 
-def _checked(target: str) -> Checked:
-    """Return what was found in one target, its paths as they are seen from here."""
+def _lint_target(target: str) -> Checked:
+    """Lint one target. Paths in the result are relative to the current folder where possible."""
     from raftoral.lang.source import Source
     from raftoral.lint.check import Checked, Report, check_paths, check_workflows
 
     path = Path(target)
     if path.suffix == ".rwf":
-        refuse(f"{target} is no Python; the compiler checks such files: raftoral deploy {target}")
+        refuse(f"{target} is not Python; check it with: raftoral check {target}")
     if path.exists():
         try:
             checked = check_paths([path])
@@ -78,19 +76,19 @@ def _checked(target: str) -> Checked:
         except UsageError as error:
             refuse(str(error))
     else:
-        refuse(f"there is no {target} here; give a file, a folder, or MODULE:NAME")
-    here = Path.cwd()
+        refuse(f"{target} not found; give a file, a folder, or MODULE:NAME")
+    cwd = Path.cwd()
     return Checked(
         checked.workflows,
         tuple(
-            Report(Source(_from(here, one.source.path), one.source.text), one.diagnostics)
+            Report(Source(_relative(cwd, one.source.path), one.source.text), one.diagnostics)
             for one in checked.reports
         ),
     )
 
 
-def _from(here: Path, path: str) -> str:
-    return str(Path(path).relative_to(here)) if Path(path).is_relative_to(here) else path
+def _relative(cwd: Path, path: str) -> str:
+    return str(Path(path).relative_to(cwd)) if Path(path).is_relative_to(cwd) else path
 
 
 def _print_text(checked: Checked) -> None:
@@ -103,16 +101,16 @@ def _print_text(checked: Checked) -> None:
     count = len(checked.workflows)
     if not count:
         print("no workflow was found: nothing is decorated with @workflow(...)", file=sys.stderr)
-    what = f"{_counted(count, 'workflow')} checked"
+    summary = f"{_plural(count, 'workflow')} checked"
     if not severities:
-        print(f"{what}: nothing found")
+        print(f"{summary}: no problems found")
     else:
-        print(f"{what}: {_counted(errors, 'error')}, {_counted(warnings, 'warning')}")
-        print("an example of each code: raftoral explain CODE", file=sys.stderr)
+        print(f"{summary}: {_plural(errors, 'error')}, {_plural(warnings, 'warning')}")
+        print("for details on a code: raftoral explain CODE", file=sys.stderr)
 
 
-def _counted(count: int, what: str) -> str:
-    return f"{count} {what}" if count == 1 else f"{count} {what}s"
+def _plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _print_json(checked: Checked) -> None:

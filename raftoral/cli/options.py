@@ -1,4 +1,4 @@
-"""Options that several commands share, and how their texts are read."""
+"""Options shared by several commands, parsers for their values, and helpers for reporting errors."""
 
 from __future__ import annotations
 
@@ -19,20 +19,24 @@ if TYPE_CHECKING:
 DEFAULT_URL = "http://127.0.0.1:7480"
 
 
-def _or_near(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
+def _resolve_node(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
     source = context.get_parameter_source(param.name or "")
     return node_url(url, is_default=source is not None and source.name == "DEFAULT")
 
 
 def node_url(url: str, *, is_default: bool) -> str:
-    """Return the URL that was given, else that of the one node in the current folder, if there is one."""
+    """Resolve the value of --node to a URL.
+
+    A data folder resolves to its Unix socket. The default resolves to the socket of the node whose data folder is
+    in the current folder, if there is exactly one such node.
+    """
     from raftoral.transport.unix import nodes_in, socket_of
 
     if not is_default:
         return f"unix:{socket_of(url)}" if url and ":" not in url and Path(url).is_dir() else url
 
-    near = nodes_in(Path())
-    return f"unix:{near[0]}" if len(near) == 1 else url
+    sockets = nodes_in(Path())
+    return f"unix:{sockets[0]}" if len(sockets) == 1 else url
 
 
 Url = Annotated[
@@ -41,8 +45,9 @@ Url = Annotated[
         "--node",
         metavar="URL",
         envvar="RAFTORAL_NODE",
-        callback=_or_near,
-        help="The node's URL or data folder. A single node whose data folder is in the current folder is found automatically.",
+        callback=_resolve_node,
+        help="The node's URL or data folder. "
+        "If the current folder contains exactly one node's data folder, that node is used.",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -53,10 +58,12 @@ Request = Annotated[
         "--request", metavar="ID", help="An idempotency key: repeats with the same id apply once."
     ),
 ]
-OtherUndo = Annotated[
+AllowChangedCompensations = Annotated[
     bool,
     typer.Option(
-        "--other-undo", help="Accept that completed steps would be compensated differently."
+        "--allow-changed-compensations",
+        "--other-undo",
+        help="Accept new code that would compensate completed steps differently.",
     ),
 ]
 Sign = Annotated[
@@ -69,8 +76,8 @@ Attributes = Annotated[
     list[str] | None,
     typer.Option(
         "--attr",
-        metavar="CELL=JSON",
-        help="Only runs where this searchable cell has this value (repeatable).",
+        metavar="CHECKPOINT=JSON",
+        help="Only runs where this searchable checkpoint has this value (repeatable).",
     ),
 ]
 Where = Annotated[
@@ -78,19 +85,20 @@ Where = Annotated[
     typer.Option(
         "--where",
         metavar="FILTER",
-        help='Only these runs, for example: error == "Timeout" or (age > 2h and cells.total >= 100).',
+        help='Only runs that match, for example: error == "Timeout" or (age > 2h and cells.total >= 100). '
+        "cells.NAME is the searchable checkpoint NAME.",
     ),
 ]
-_LAYOUT = "\n\t"
+_KEPT_WHITESPACE = "\n\t"
 
-PATIENCE_S: Final = 30.0
-"""How long a command that must know its outcome asks for it."""
+RETRY_TIMEOUT_S: Final = 30.0
+"""How long a command retries a request when it must learn the outcome."""
 
 RunIdArgument = Annotated[str, typer.Argument(metavar="RUN", help="The id of a run.")]
 
 
-def leaves_to_subcommand(context: typer.Context) -> bool:
-    """Return whether a subcommand follows; an option before it is refused, not lost."""
+def has_subcommand(context: typer.Context) -> bool:
+    """Return whether a subcommand follows. Exits with 2 if an option precedes it, since it would be ignored."""
     if context.invoked_subcommand is None:
         return False
     for param in context.command.params:
@@ -101,7 +109,7 @@ def leaves_to_subcommand(context: typer.Context) -> bool:
 
 
 def client(url: str) -> Client:
-    """Return a client of the node at ``url``; close it by using it as a context."""
+    """Return a client for the node at ``url``. Use it as a context manager."""
     from raftoral.client.clients import Client
     from raftoral.errors import UsageError
 
@@ -114,21 +122,21 @@ def client(url: str) -> Client:
         refuse(str(error))
 
 
-def client_of_all(url: str) -> Client:
-    """Return a client of the node at ``url`` that goes on with the other nodes if that one is lost."""
+def failover_client(url: str) -> Client:
+    """Return a client for the node at ``url`` that fails over to the other nodes."""
     from raftoral.client.clients import Client
 
     with client(url) as http:
         others = [each.http for each in http.nodes() if each.alive and each.http and not each.this]
     if url.startswith("unix:"):
-        others = []  # They would ask for a token, and perhaps for TLS.
+        others = []  # They would require a token, and perhaps TLS.
     return Client(
-        [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=PATIENCE_S
+        [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=RETRY_TIMEOUT_S
     )
 
 
 def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
-    """Return the signature of definitions; empty without a key."""
+    """Sign ``definitions`` with ``key``. Return empty bytes if there is no key."""
     if key is None:
         return b""
     from raftoral.errors import UsageError
@@ -140,27 +148,30 @@ def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
         refuse(str(error))
 
 
-def tell(message: str) -> None:
-    """Print a message on stderr; text from others in it cannot control the terminal."""
+def print_error(message: str) -> None:
+    """Print a message to stderr, escaping control characters that untrusted text may contain."""
     from raftoral.replay.text import visible
 
-    print(f"raftoral: {visible(message, keep=_LAYOUT)}", file=sys.stderr)
+    print(f"raftoral: {visible(message, keep=_KEPT_WHITESPACE)}", file=sys.stderr)
 
 
 def refuse(message: str) -> NoReturn:
-    """Say that the command was called wrongly, and exit with 2."""
-    tell(message)
+    """Print a usage error and exit with 2."""
+    print_error(message)
     raise typer.Exit(2)
 
 
 def fail(message: str) -> NoReturn:
-    """Say what failed, and exit with 1."""
-    tell(message)
+    """Print an error and exit with 1."""
+    print_error(message)
     raise typer.Exit(1)
 
 
 def read_text(name: str, option: str, limit: str = "") -> str:
-    """Return the text of the file ``name``, or of standard input for ``-``; ``limit`` says how much is allowed."""
+    """Read the file ``name``, or standard input for ``-``. Exits with 2 if that fails.
+
+    ``limit`` describes the size limit, for the error message.
+    """
     from raftoral import textfiles
 
     try:
@@ -168,12 +179,12 @@ def read_text(name: str, option: str, limit: str = "") -> str:
     except OSError as error:
         refuse(f"{option}: cannot read {name}: {error.strerror}")
     except textfiles.NotText as error:
-        more = f"; {limit}" if limit and isinstance(error, textfiles.TooLarge) else ""
-        refuse(f"{option}: {'standard input' if name == '-' else name} {error}{more}")
+        hint = f"; {limit}" if limit and isinstance(error, textfiles.TooLarge) else ""
+        refuse(f"{option}: {'standard input' if name == '-' else name} {error}{hint}")
 
 
 def read_json(text: str, option: str) -> Any:
-    """Return the value of a JSON string, of the file after ``@``, or of standard input for ``-``."""
+    """Parse a JSON option: a literal, ``@FILE``, or ``-`` for standard input. Exits with 2 if it is invalid."""
     import json
 
     from raftoral.codec import VALUE_BYTES_MAX
@@ -188,7 +199,7 @@ def read_json(text: str, option: str) -> Any:
             seen.add(key)
 
     if text == "-" or text.startswith("@"):
-        limit = f"a value may take {VALUE_BYTES_MAX // 1024} KiB"
+        limit = f"the limit for a value is {VALUE_BYTES_MAX // 1024} KiB"
         text = read_text(text.removeprefix("@"), option, limit)
     try:
         value = from_json(text)
@@ -199,23 +210,23 @@ def read_json(text: str, option: str) -> Any:
     return value
 
 
-def done(text: str, as_json: bool, answer: object = None) -> None:
-    """Say what was done: ``text`` for people, or ``answer`` (none: that it worked) as JSON."""
+def report_success(text: str, as_json: bool, result: object = None) -> None:
+    """Report success: print ``text``, or with ``as_json`` the result (by default ``{"ok": true}``)."""
     if not as_json:
         print(text)
         return
     from raftoral.cli import render
 
-    render.json({"ok": True} if answer is None else answer)
+    render.json({"ok": True} if result is None else result)
 
 
-def moment(text: str | None, option: str) -> datetime | None:
-    """Return the instant that an option says, or how long ago it was (``2h``); None for none."""
-    return None if text is None else needed_moment(text, option)
+def parse_optional_time(text: str | None, option: str) -> datetime | None:
+    """Parse an optional timestamp option; see `parse_time`."""
+    return None if text is None else parse_time(text, option)
 
 
-def needed_moment(text: str, option: str) -> datetime:
-    """Return the instant that an option says; without a zone it is meant in UTC."""
+def parse_time(text: str, option: str) -> datetime:
+    """Parse an ISO 8601 timestamp (UTC unless it has a zone), or a duration before now such as ``2h``."""
     from datetime import UTC, datetime
 
     from raftoral.values import parse_span
@@ -227,34 +238,34 @@ def needed_moment(text: str, option: str) -> datetime:
     try:
         at = datetime.fromisoformat(text)
     except ValueError:
-        refuse(f"{option} is an instant such as 2026-11-25T09:00Z, or how long ago, such as 2h")
+        refuse(f"{option} must be a timestamp such as 2026-11-25T09:00Z, or a time ago such as 2h")
     return at if at.tzinfo is not None else at.replace(tzinfo=UTC)
 
 
 def host_port(text: str, option: str) -> tuple[str, int]:
-    """Return the parts of ``HOST:PORT``, the host as it is written; the port is from 0 to 65535."""
+    """Parse ``HOST:PORT`` into the host, exactly as written, and a port from 0 to 65535."""
     from raftoral.errors import UsageError
     from raftoral.transport.addresses import split_address
 
     try:
         _, port = split_address(text)
     except UsageError:
-        refuse(f"{option} is HOST:PORT, such as 127.0.0.1:7480, not {text!r}")
+        refuse(f"{option} must be HOST:PORT, such as 127.0.0.1:7480, not {text!r}")
     return text.rpartition(":")[0], port
 
 
-def split(values: Sequence[str]) -> list[str]:
-    """Return the parts of a repeatable option whose values may also be separated by commas."""
+def split_commas(values: Sequence[str]) -> list[str]:
+    """Flatten the values of a repeatable option that also accepts comma-separated lists."""
     return [part.strip() for value in values for part in value.split(",") if part.strip()]
 
 
 def attributes_of(texts: list[str] | None) -> dict[str, Any]:
-    """Return cells and values of ``CELL=JSON``; a value that is not JSON is a string."""
-    cells: dict[str, Any] = {}
+    """Parse --attr options into a mapping from checkpoint to value. A value that is not JSON is a string."""
+    checkpoints: dict[str, Any] = {}
     for path, value in map(_attribute, texts or ()):
-        if cells.setdefault(path, value) != value:
+        if checkpoints.setdefault(path, value) != value:
             refuse(f"--attr has two values for {path}; to match either, use --where with `or`")
-    return cells
+    return checkpoints
 
 
 def _attribute(text: str) -> tuple[str, Any]:
@@ -263,7 +274,7 @@ def _attribute(text: str) -> tuple[str, Any]:
 
     path, equals, value = text.partition("=")
     if not equals or not path:
-        refuse(f"--attr is CELL=JSON, such as status=paid, not {text!r}")
+        refuse(f"--attr must be CHECKPOINT=JSON, such as status=paid, not {text!r}")
     try:
         return path, from_json(value)
     except InvalidInput:

@@ -1,4 +1,4 @@
-"""The process of one node: its loop, its signals, the order of starting and stopping."""
+"""Run a node as the main task of this process, with signal handling and an orderly shutdown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftoral.api.embedded import Node
-from raftoral.cli import CUT_OFF, GRACE_S
+from raftoral.cli import CUT_OFF_MESSAGE, GRACE_S
 from raftoral.errors import NodeRemoved
 from raftoral.registry.apps import load_app
 from raftoral.system import require_unix
@@ -20,34 +20,34 @@ from raftoral.transport.descriptors import raise_limit
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-PYTHON_THRESHOLDS: Final = (700, 2_000)
-YOUNG_OBJECTS: Final = 10_000
-"""After how many new objects the collector runs: by the defaults of Python's releases, and in a node's process."""
+DEFAULT_GC_THRESHOLDS: Final = (700, 2_000)
+NODE_GC_THRESHOLD: Final = 10_000
+"""First-generation garbage collection thresholds: the defaults of Python releases, and the one for a node."""
 
 
 def run_until_signal(app: str | None, options: dict[str, Any], *, shared: bool = False) -> None:
-    """Start a node, say where it serves, and stop it cleanly on SIGINT or SIGTERM.
+    """Start a node, print its addresses, and stop it cleanly on SIGINT or SIGTERM.
 
-    Activities that do not end in the time of grace keep the process for a second more: then it ends, and
-    with it whatever they do. Until then no other node begins the same steps. If the data folder is ``shared``
-    and in use, this process stands by to take it over.
+    If activities are still running after the grace period, the process waits one more second and then exits,
+    which kills them. No other node starts the same steps before then. If ``shared`` is true and the data folder
+    is in use, this process waits as a standby to take over.
     """
     require_unix()
     asyncio.run(until_signal(_serve(app, options, shared), options["stop_grace"]))
 
 
 async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
-    """Do ``work``, which runs a node, and cancel it on SIGINT or SIGTERM."""
+    """Await ``work``, a coroutine that runs a node, and cancel it on SIGINT or SIGTERM."""
     serving = asyncio.create_task(work)
     loop = asyncio.get_running_loop()
 
     def stop() -> None:
-        # The first signal stops cleanly; the second one ends the process at once.
+        # The first signal stops the node cleanly; a second signal kills the process immediately.
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.remove_signal_handler(number)
             signal.signal(number, signal.SIG_DFL)
         serving.cancel()
-        loop.call_later(grace_s + GRACE_S, _leave, None)
+        loop.call_later(grace_s + GRACE_S, _exit_now, None)
 
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop)
@@ -61,23 +61,23 @@ async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
         problem = error
         raise
     finally:
-        if await _does_anything_go_on():
-            _leave(problem)
+        if await _cancel_remaining_tasks():
+            _exit_now(problem)
 
 
-async def _does_anything_go_on() -> bool:
-    """Cancel what is left of the application and wait for it a while; return whether it goes on."""
-    left = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in left:
+async def _cancel_remaining_tasks() -> bool:
+    """Cancel all other tasks and wait up to `GRACE_S`. Return whether any is still running."""
+    remaining = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in remaining:
         task.cancel()
-    return bool(left and (await asyncio.wait(left, timeout=GRACE_S))[1])
+    return bool(remaining and (await asyncio.wait(remaining, timeout=GRACE_S))[1])
 
 
-def _leave(problem: BaseException | None) -> NoReturn:
-    """End the process at once; `asyncio.run` would wait for the tasks for ever."""
+def _exit_now(problem: BaseException | None) -> NoReturn:
+    """Exit the process immediately, because `asyncio.run` would wait forever for the remaining tasks."""
     if problem is not None:
         print(f"raftoral: {problem}", file=sys.stderr)
-    print(CUT_OFF, file=sys.stderr, flush=True)
+    print(CUT_OFF_MESSAGE, file=sys.stderr, flush=True)
     logging.shutdown()
     os._exit(0 if problem is None else 1)
 
@@ -88,29 +88,29 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
     node = Node(registry, **options)
     node.shared = shared
     async with node:
-        _collect_less()
+        _tune_gc()
         print(await announcement(node), flush=True)
-        # Until a signal cancels this, the disk fails under the node, or it leaves the cluster.
+        # Wait until a signal cancels this task, the node's disk fails, or the node leaves the cluster.
         failure = await node.failed()
         if not isinstance(failure, NodeRemoved):
             raise failure
         print(f"raftoral: {failure}", flush=True)
 
 
-def _collect_less() -> None:
-    """Tune the cycle collector of this process, which is the node's own, unless the application has.
+def _tune_gc() -> None:
+    """Make garbage collection less frequent in a dedicated node process, unless the application has tuned it.
 
-    Modules live as long as the process, and steps leave no cycles. With Python's threshold, each batch of
-    steps in flight is scanned several times.
+    Modules live as long as the process, and steps create no reference cycles. With the default threshold, each
+    batch of steps in flight is scanned several times.
     """
     young, *older = gc.get_threshold()
-    if young in PYTHON_THRESHOLDS:
+    if young in DEFAULT_GC_THRESHOLDS:
         gc.freeze()
-        gc.set_threshold(YOUNG_OBJECTS, *older)
+        gc.set_threshold(NODE_GC_THRESHOLD, *older)
 
 
 async def announcement(node: Node) -> str:
-    """Return the line that says where a node serves."""
+    """Return the startup line with a node's addresses, data folder and process id."""
     view = await node.status()
     (peers,) = (each.address for each in view.nodes if each.this)
     data = view.data or "memory"

@@ -1,4 +1,4 @@
-"""`queues`: how many calls run at once in the whole cluster."""
+"""The `queues` commands: list the queues and change their cluster-wide limits."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from raftoral.cli.options import (
     Request,
     Url,
     client,
-    done,
-    leaves_to_subcommand,
+    has_subcommand,
     refuse,
+    report_success,
 )
 
 NONE: Final = "none"
@@ -25,7 +25,7 @@ app = typer.Typer(help="List the queues, or change their limits.")
 @app.callback(invoke_without_command=True)
 def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List the queues, or change their limits."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     with client(node) as http:
         views = http.queues()
@@ -41,9 +41,11 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
                 view.name,
                 str(view.running),
                 str(view.waiting),
-                _limit(view.concurrency) if view.declared else "not declared: nothing starts",
-                "" if view.rate is None else f"{view.rate} in {_span(view.per_ms)}",
-                _limit(view.per_key),
+                _format_limit(view.concurrency)
+                if view.declared
+                else "not declared: nothing starts",
+                "" if view.rate is None else f"{view.rate} in {_format_period(view.per_ms)}",
+                _format_limit(view.per_key),
             )
             for view in views
         ],
@@ -54,31 +56,43 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
 def set_(
     name: Annotated[str, typer.Argument(metavar="QUEUE", help="The name of a queue.")],
     concurrency: Annotated[
-        str, typer.Option("--concurrency", metavar="N", help="How many calls run at once, or none.")
+        str,
+        typer.Option(
+            "--concurrency", metavar="N", help="The maximum number of concurrent calls, or none."
+        ),
     ] = "",
     rate: Annotated[
         str,
-        typer.Option("--rate", metavar="N", help="How many calls start in each period, or none."),
+        typer.Option(
+            "--rate",
+            metavar="N",
+            help="The maximum number of calls that start per period, or none.",
+        ),
     ] = "",
     per: Annotated[
-        str, typer.Option("--per", metavar="SPAN", help="The period of the rate, such as 1m.")
+        str, typer.Option("--per", metavar="DURATION", help="The period of the rate, such as 1m.")
     ] = "",
     per_key: Annotated[
-        str, typer.Option("--per-key", metavar="N", help="How many run for each key, or none.")
+        str,
+        typer.Option(
+            "--per-key",
+            metavar="N",
+            help="The maximum number of concurrent calls per key, or none.",
+        ),
     ] = "",
     request: Request = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Change the limits of a queue; those that are not given stay.
+    """Change the limits of a queue. Limits that you omit are unchanged.
 
-    A concurrency of 0 holds back all calls. The limits apply until the code declares different ones.
+    A concurrency of 0 blocks all calls. The new limits apply until the code declares different ones.
     """
     from raftoral.replay.effects import Queue
     from raftoral.runtime.views import QueueView
 
     changes = {
-        field: _number(option, text)
+        field: _parse_limit(option, text)
         for option, field, text in (
             ("--concurrency", "concurrency", concurrency),
             ("--rate", "rate", rate),
@@ -87,7 +101,7 @@ def set_(
         if text
     }
     if not changes and not per:
-        refuse("say what to change: --concurrency, --rate, --per or --per-key")
+        refuse("give a limit to change: --concurrency, --rate, --per or --per-key")
     with client(node) as http:
         old = next((view for view in http.queues() if view.name == name), QueueView(name))
         limits = {
@@ -96,23 +110,25 @@ def set_(
             "per_key": old.per_key,
             **changes,
         }
-        http.set_queue(Queue(name, per=per or _span(old.per_ms), **limits), request=request)
-    done(f"queue {name} has new limits", as_json)
+        http.set_queue(
+            Queue(name, per=per or _format_period(old.per_ms), **limits), request=request
+        )
+    report_success(f"queue {name} has new limits", as_json)
 
 
-def _number(option: str, text: str) -> int | None:
+def _parse_limit(option: str, text: str) -> int | None:
     if text == NONE:
         return None
     if not (text.isascii() and text.isdecimal()) or len(text) > 9:
-        refuse(f"{option} is a whole number, or `{NONE}` for no limit, not {text!r:.40}")
+        refuse(f"{option} must be a whole number, or `{NONE}` for no limit, not {text!r:.40}")
     return int(text)
 
 
-def _limit(number: int | None) -> str:
+def _format_limit(number: int | None) -> str:
     return "" if number is None else str(number)
 
 
-def _span(millis: int) -> str:
+def _format_period(millis: int) -> str:
     from raftoral.values import format_span, span_of
 
     return format_span(span_of(millis))

@@ -1,4 +1,4 @@
-"""The table of commands, as `raftoral --help` shows them, and the rule that nothing typed is dropped."""
+"""The command table for `raftoral --help`, and the check that no given option is silently ignored."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from raftoral.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# Where each command lives, and its line in the list of commands. Of one that is called nothing else is imported
-# or built, and for the list nothing at all; a test compares the lines with the docstrings.
+# The location and summary of each command. Only the command being run is imported and built; listing the commands
+# imports none. A test compares the summaries with the docstrings.
 _TASKS: Final = {
     "Write and test workflows": {
         "dev": ("dev.dev", "Start one node for development."),
@@ -23,13 +23,13 @@ _TASKS: Final = {
         "test": ("testing.run_tests", "Run the tests of `.rwf` files, on a simulated clock."),
         "fmt": ("fmt.fmt", "Format `.rwf` files."),
         "lint": ("lint.lint", "Check that Python workflows are deterministic."),
-        "graph": ("graph.graph", "Draw a workflow as Mermaid text or as an SVG picture."),
+        "graph": ("graph.graph", "Draw a workflow as Mermaid text or as an SVG image."),
         "explain": ("explain.explain", "Explain a diagnostic code of the compiler or linter."),
         "lsp": ("lsp.lsp", "Run the language server on standard input and output."),
     },
     "Deploy": {
         "deploy": ("deploy.deploy", "Deploy `.rwf` files and Python workflows, all or none."),
-        "versions": ("versions.app", "List the versions of workflows, or go back to one."),
+        "versions": ("versions.app", "List the versions of workflows, or manage them."),
         "migrate": ("versions.migrate", "Migrate live runs to a compatible version."),
         "amend": ("amend.amend", "Correct the code of a deployed version."),
         "replay": ("replay.replay", "Check that exported histories replay on current code."),
@@ -59,7 +59,7 @@ _TASKS: Final = {
     },
     "Control runs": {
         "cancel": ("lifecycle.cancel", "Cancel a run; it may clean up first."),
-        "terminate": ("lifecycle.terminate", "Terminate a run at once."),
+        "terminate": ("lifecycle.terminate", "Terminate a run immediately."),
         "pause": ("lifecycle.pause", "Pause a run: it starts no new steps."),
         "resume": ("lifecycle.resume", "Resume a paused run."),
         "retry": ("lifecycle.retry", "Retry a run that failed, was cancelled or was terminated."),
@@ -69,7 +69,7 @@ _TASKS: Final = {
     },
     "Debug": {
         "repl": ("debug.repl", "Try and debug a workflow or a run: step forwards and back."),
-        "debug": ("debug.debug", "Run a script of the debugger, and check what it expects."),
+        "debug": ("debug.debug", "Run a debugger script and check its expectations."),
         "dap": ("debug.dap", "Run the debug adapter on standard input and output."),
     },
     "Run a cluster": {
@@ -101,7 +101,7 @@ _TASKS: Final = {
 }
 _COMMANDS: Final = {name: entry for task in _TASKS.values() for name, entry in task.items()}
 
-# Options that a command would ignore without another one, and those that it would ignore beside another one.
+# (command, option, other): the option has no effect without the other (_NEEDS) or together with it (_EXCLUDES).
 _NEEDS: Final = (("run", "--key", "--queue"), ("run", "--priority", "--queue"))
 _EXCLUDES: Final = (
     ("migrate", "--where", "--run"),
@@ -122,12 +122,15 @@ class _Root(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if args and args[0] in _COMMANDS:
-            _check(scan(self, args))
+            _check_usage(scan(self, args))
         return super().parse_args(ctx, args)
 
 
-def _check(line: Line) -> None:
-    """Raise `UsageError` if a part of the line would have no effect; the parser keeps only an option's last value."""
+def _check_usage(line: Line) -> None:
+    """Raise `UsageError` if part of the command line would be ignored.
+
+    This includes an option with two different values, since the parser keeps only the last.
+    """
     if "--help" in line.given:
         return
     for param in line.command.params:
@@ -148,7 +151,7 @@ def _check(line: Line) -> None:
 
 
 def app_for(words: Sequence[str]) -> typer.Typer:
-    """Return the application for a command line: with the command it calls, else with all."""
+    """Build the Typer application for a command line: only the named command, or else stubs for all commands."""
     app = typer.Typer(
         name="raftoral",
         cls=_Root,
@@ -157,31 +160,31 @@ def app_for(words: Sequence[str]) -> typer.Typer:
         no_args_is_help=True,
         add_completion=False,  # see `cli.completion`
         pretty_exceptions_enable=False,
-        rich_markup_mode=None,  # plain help and errors: quick to import, and the same in a pipe
+        rich_markup_mode=None,  # plain help and errors: faster to import, and identical in a pipe
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_root)
-    called = words[0] if words else ""
-    if called == "--version":
+    requested = words[0] if words else ""
+    if requested == "--version":
         return app
-    for name, (place, text) in _COMMANDS.items():
-        if called not in _COMMANDS:
+    for name, (location, text) in _COMMANDS.items():
+        if requested not in _COMMANDS:
             app.command(name, help=text)(_stub)
-        elif name == called:
-            found = _found(place)
-            if isinstance(found, typer.Typer):
-                app.add_typer(found, name=name)
+        elif name == requested:
+            command = _import_command(location)
+            if isinstance(command, typer.Typer):
+                app.add_typer(command, name=name)
             else:
-                app.command(name)(found)
+                app.command(name)(command)
     return app
 
 
 def _stub() -> None:
-    """Stand for a command in the list of them."""
+    """Placeholder for a command that is listed but not run."""
 
 
-def _found(place: str) -> Any:
-    module, _, name = place.partition(".")
+def _import_command(location: str) -> Any:
+    module, _, name = location.partition(".")
     return getattr(import_module(f"raftoral.cli.{module}"), name)
 
 

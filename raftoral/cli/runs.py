@@ -1,4 +1,4 @@
-"""`run`, `list`, `show`, `history`: runs are started and looked at."""
+"""The commands that start and inspect runs: `run`, `list`, `show` and `history`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from raftoral.cli.options import (
     attributes_of,
     client,
     fail,
-    moment,
+    parse_optional_time,
+    print_error,
     read_json,
     refuse,
-    split,
-    tell,
+    split_commas,
 )
 from raftoral.replay.describe import fields_text
 
@@ -56,7 +56,9 @@ def run(
     policy: Annotated[
         str,
         typer.Option(
-            "--policy", metavar="WHAT", help=f"If a run with this id exists: {', '.join(POLICIES)}."
+            "--policy",
+            metavar="POLICY",
+            help=f"If a run with this id exists: {', '.join(POLICIES)}.",
         ),
     ] = "join",
     queue: Annotated[
@@ -87,9 +89,9 @@ def run(
     """
     value = read_json(input_, "--input")
     if not isinstance(value, (dict, list)):
-        refuse('--input is a JSON object such as {"order_id": "o-1"}, or a list of arguments')
+        refuse('--input must be a JSON object such as {"order_id": "o-1"}, or a list of arguments')
     if policy not in POLICIES:
-        refuse(f"--policy is one of {', '.join(POLICIES)}, not {policy!r}")
+        refuse(f"--policy must be one of {', '.join(POLICIES)}, not {policy!r}")
     chosen: Any = policy
     with client(node) as http:
         started = http.start_run(
@@ -103,15 +105,15 @@ def run(
             priority=priority,
         )
         if wait or timeout is not None:
-            _print_end(_waited(http, started.id, timeout), as_json, timeout)
+            _print_result(_wait_for_end(http, started.id, timeout), as_json, timeout)
         elif as_json:
             _json(started.status())
         else:
             print(started.id)
 
 
-def _waited(http: Client, run_id: str, timeout: float | None) -> RunView:
-    """Return the run once it ended or the time is over; say so while no node runs it."""
+def _wait_for_end(http: Client, run_id: str, timeout: float | None) -> RunView:
+    """Wait until the run ends or the timeout expires, and return its view. Report when it is parked or paused."""
     from raftoral.client.clients import changes
 
     try:
@@ -119,14 +121,14 @@ def _waited(http: Client, run_id: str, timeout: float | None) -> RunView:
             if view.ended:
                 return view
             if view.status in ("parked", "paused"):
-                tell(f"run {run_id} is {_standing(view)}")
+                print_error(f"run {run_id} is {_status_line(view)}")
     except KeyboardInterrupt:
-        tell(f"stopped waiting; run {run_id} continues")
+        print_error(f"stopped waiting; run {run_id} continues")
         raise typer.Exit(130) from None
     return http.show(run_id)
 
 
-def _print_end(view: RunView, as_json: bool, timeout: float | None) -> None:
+def _print_result(view: RunView, as_json: bool, timeout: float | None) -> None:
     """Print the result; exit with 1 if the run did not complete."""
     if as_json:
         _json(view)
@@ -138,37 +140,39 @@ def _print_end(view: RunView, as_json: bool, timeout: float | None) -> None:
         fail(f"run {view.id} {word}: {_error_line(view, fields_text(view.error.details))}")
     if not view.ended:
         fail(
-            f"run {view.id} has not ended after {timeout:g} s: {_standing(view)}. "
+            f"run {view.id} has not ended after {timeout:g} s: {_status_line(view)}. "
             f"It continues; `raftoral show {view.id}` shows its status"
         )
 
 
 def _error_line(view: RunView, fields: str = "") -> str:
     if view.error is None:
-        return "no reason is known"
+        return "unknown error"
     where = f" at {view.error.where}" if view.error.where else ""
     message = f": {view.error.message}" if view.error.message else ""
     return f"{view.error.name}{message}{fields and f' {fields}'}{where}"
 
 
-def _standing(view: RunView) -> str:
-    """Return the status and what the run waits for, in a few words."""
-    about = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
+def _status_line(view: RunView) -> str:
+    """Return a short description of the run's status, with the reason or what it waits for."""
+    detail = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
     if view.unconfirmed:
-        about = f"{about or 'as one node knows it'} (may be stale: most nodes do not respond)"
-    return f"{view.status}, {about}" if about else view.status
+        detail = f"{detail or 'as seen by one node'} (may be stale: most nodes are not responding)"
+    return f"{view.status}, {detail}" if detail else view.status
 
 
-def _attempt(view: AttemptView) -> str:
-    """Return how a step stands that is being attempted, in one line."""
+def _attempt_line(view: AttemptView) -> str:
+    """Describe a step's current attempt in one line."""
     from raftoral.replay.text import short
 
-    place = f" ({view.path})" if "/" in view.path else ""  # Its branches may do the same.
+    place = (
+        f" ({view.path})" if "/" in view.path else ""
+    )  # Parallel branches may call the same activity.
     words = [f"{view.activity}{place}: attempt {view.attempt}"]
     if view.error:
         words.append(view.error)
     since = f"waiting in queue {view.queue} for" if view.queue else "running for"
-    for ms, when in ((view.running_ms, since), (view.next_ms, "again in")):
+    for ms, when in ((view.running_ms, since), (view.next_ms, "next attempt in")):
         if ms:
             words.append(f"{when} {-(-ms // 1000):,} s")
     if view.heartbeat is not None:
@@ -191,13 +195,15 @@ def list_(
         str | None,
         typer.Option(
             "--since",
-            metavar="INSTANT|SPAN",
+            metavar="TIME|DURATION",
             help="Only runs started at or after this time. 2h means 2 hours ago.",
         ),
     ] = None,
     until: Annotated[
         str | None,
-        typer.Option("--until", metavar="INSTANT|SPAN", help="Only runs started before this time."),
+        typer.Option(
+            "--until", metavar="TIME|DURATION", help="Only runs started before this time."
+        ),
     ] = None,
     attribute: Attributes = None,
     where: Where = "",
@@ -212,9 +218,9 @@ def list_(
     as_json: AsJson = False,
 ) -> None:
     """List runs, newest first."""
-    statuses = sorted(set(split(status or ())))
-    if wrong := [each for each in statuses if each not in STATUSES]:
-        refuse(f"--status is one of {', '.join(STATUSES)}, not {wrong[0]!r:.60}")
+    statuses = sorted(set(split_commas(status or ())))
+    if unknown := [each for each in statuses if each not in STATUSES]:
+        refuse(f"--status must be one of {', '.join(STATUSES)}, not {unknown[0]!r:.60}")
     chosen: Any = statuses[0] if len(statuses) == 1 else None
     if len(statuses) > 1:
         either = " or ".join(f'status == "{each}"' for each in statuses)
@@ -226,8 +232,8 @@ def list_(
             limit,
             after,
             version=version,
-            started_after=moment(since, "--since"),
-            started_before=moment(until, "--until"),
+            started_after=parse_optional_time(since, "--since"),
+            started_before=parse_optional_time(until, "--until"),
             attributes=attributes_of(attribute),
             where=where,
         )
@@ -245,7 +251,7 @@ def list_(
                 v.status,
                 str(v.owner or ""),
                 str(v.events),
-                render.moment(v.started_at),
+                render.timestamp(v.started_at),
                 v.reason or v.waiting_for,
             )
             for v in views
@@ -271,17 +277,17 @@ def show(
     if as_json:
         render.json(view)
     else:
-        render.facts([*_outcome(view, children), *_background(view)])
+        render.fields([*_main_fields(view, children), *_detail_fields(view)])
 
 
-def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield what a reader looks for first: the status, its cause, and the commands that help."""
+def _main_fields(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the most important fields of a run: its status, the cause, and suggested commands."""
     from raftoral.cli import render
     from raftoral.runtime.explanations import why
 
     yield "run", view.id
     yield "workflow", f"{view.name} version {view.version}"
-    yield "status", _standing(view)
+    yield "status", _status_line(view)
     if view.status == "completed":
         yield "result", render.json_text(view.result)
     if view.error is not None:
@@ -289,28 +295,28 @@ def _outcome(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
         if view.error.details:
             yield "details", render.json_text(view.error.details)
     yield "why", str(why(view, time.time_ns() // 10**6))
-    yield from (("attempt", _attempt(each)) for each in view.attempts)
+    yield from (("attempt", _attempt_line(each)) for each in view.attempts)
     if children:
         yield "children", "\n".join(children)
     if commands := _next_commands(view):
         yield "next", "\n".join(commands)
 
 
-def _background(view: RunView) -> Iterator[tuple[str, str]]:
-    """Yield the times of a run, where it ran, what operators did to it, and tracebacks."""
+def _detail_fields(view: RunView) -> Iterator[tuple[str, str]]:
+    """Yield the remaining fields of a run: timestamps, checkpoints, owners, operator actions and tracebacks."""
     from raftoral.cli import render
 
-    yield "started", render.moment(view.started_at)
+    yield "started", render.timestamp(view.started_at)
     if view.ended_at is not None:
-        took = (view.ended_at - view.started_at) / 1000
-        yield "ended", f"{render.moment(view.ended_at)} after {took:.3f} s"
+        elapsed = (view.ended_at - view.started_at) / 1000
+        yield "ended", f"{render.timestamp(view.ended_at)} after {elapsed:.3f} s"
     if view.parent:
         yield "started by", view.parent
     if view.generation:
         yield "generation", str(view.generation)
     yield "history", f"{view.events:,} event{'s' * (view.events != 1)}"
     if view.attributes:
-        yield "attributes", render.json_text(view.attributes)
+        yield "checkpoints", render.json_text(view.attributes)
     if view.owner:
         yield "owner", f"node {view.owner}, in execution group {view.group}"
     if len(view.owners) > 1:
@@ -318,7 +324,7 @@ def _background(view: RunView) -> Iterator[tuple[str, str]]:
             "owners",
             ", ".join(f"node {o.node} from event {o.position}" for o in view.owners if o.node),
         )
-    yield from (("action", f"{a.what} by {a.by}, {render.moment(a.at)}") for a in view.actions)
+    yield from (("action", f"{a.what} by {a.by}, {render.timestamp(a.at)}") for a in view.actions)
     yield from (("set aside", each) for each in view.set_aside)
     if view.error is not None and view.error.traceback:
         yield "traceback", view.error.traceback
@@ -327,7 +333,7 @@ def _background(view: RunView) -> Iterator[tuple[str, str]]:
 
 
 def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
-    """Yield the runs below one as an indented tree. Completed ones are left out first, and are not expanded."""
+    """Yield a run's descendants as an indented tree. Completed children are listed last and not expanded."""
     from raftoral.errors import RaftoralError
     from raftoral.replay.history import ChildEnded, decode, is_kind
     from raftoral.runtime.explanations import why
@@ -336,12 +342,12 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
     try:
         view = http.history(run_id)
         ends: list[Any] = [decode(data) for data in view.events if is_kind(data, ChildEnded)]
-        asked = [*requests(view)]
+        children = [*requests(view)]
     except RaftoralError:
         return  # The history has expired, or this token may not read it.
-    fine = {each.path: each.ok for each in ends}
-    asked.sort(key=lambda each: (False, None, True).index(fine.get(each.path)))
-    for each in asked[:CHILDREN_SHOWN]:
+    succeeded = {each.path: each.ok for each in ends}
+    children.sort(key=lambda each: (False, None, True).index(succeeded.get(each.path)))
+    for each in children[:CHILDREN_SHOWN]:
         try:
             child = http.show(each.id)
         except RaftoralError as error:
@@ -351,12 +357,12 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
         yield f"{child.id}  {child.name}@{child.version}  {child.status}  {reason}"
         if depth > 1 and child.status != "completed":
             yield from (f"  {line}" for line in _children(http, child.id, depth - 1))
-    if len(asked) > CHILDREN_SHOWN:
-        yield f"and {len(asked) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
+    if len(children) > CHILDREN_SHOWN:
+        yield f"and {len(children) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
 
 
 def _next_commands(view: RunView) -> list[str]:
-    """Return the commands that help a run which makes no progress by itself."""
+    """Return suggested commands for a run that is failed, parked or paused."""
     run_id = shlex.quote(view.id)
     if view.status == "failed":
         return [
@@ -375,15 +381,15 @@ def _next_commands(view: RunView) -> list[str]:
     return []
 
 
-def _kept_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
-    """Return the history of a child, unless it has not started or is no longer kept."""
+def _child_history(http: Client, run_id: str, *, local: bool) -> HistoryView | None:
+    """Return the history of a child, or None, with a warning, if it has not started or has expired."""
     from raftoral.client.clients import history_json, history_of
     from raftoral.errors import ResultExpired, UnknownRun
 
     try:
         return history_of(history_json(http, run_id, local=local, generation=None))
     except (UnknownRun, ResultExpired) as error:
-        tell(f"the export lacks the child {run_id}: {error}")
+        print_error(f"child {run_id} is missing from the export: {error}")
         return None
 
 
@@ -393,7 +399,7 @@ def history(
         bool, typer.Option("--local", help="Read the node's own copy, which may be stale.")
     ] = False,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Continue until the run has ended.")
+        bool, typer.Option("--follow", "-f", help="Keep printing events until the run ends.")
     ] = False,
     generation: Annotated[
         int | None,
@@ -409,7 +415,7 @@ def history(
         typer.Option(
             "--export",
             metavar="FILE.rhx",
-            help="Write it to a file for the debugger and for `raftoral replay`.",
+            help="Write the history to a file for the debugger and for `raftoral replay`.",
         ),
     ] = None,
     node: Url = DEFAULT_URL,
@@ -421,7 +427,7 @@ def history(
 
     if follow:
         if local or export is not None or generation is not None:
-            refuse("--follow goes with none of --local, --generation and --export")
+            refuse("--follow cannot be combined with --local, --generation or --export")
         _follow(node, run_id, as_json)
         return
     with client(node) as http:
@@ -430,7 +436,7 @@ def history(
         if export is not None:
             from raftoral.runtime.history.rhx import with_children
 
-            view = with_children(view, lambda child: _kept_history(http, child, local=local))
+            view = with_children(view, lambda child: _child_history(http, child, local=local))
     if as_json and export is None:
         render.json(body)
         return
@@ -441,24 +447,24 @@ def history(
             export.write_bytes(write_rhx(view))
         except OSError as error:
             fail(f"cannot write {export}: {error.strerror}")
-        below = len(getattr(view, "below", ()))
-        also = f", with the histories of {below:,} runs below it" * bool(below)
-        print(f"{len(view.events)} events of run {view.run_id} written to {export}{also}")
+        descendants = len(getattr(view, "below", ()))
+        suffix = f", with the histories of {descendants:,} descendant runs" * bool(descendants)
+        print(f"{len(view.events)} events of run {view.run_id} written to {export}{suffix}")
         return
     render.table(
         ("#", "time", "event"),
-        [(str(e["position"]), render.moment(e["at"]), e["text"]) for e in body["events"]],
+        [(str(e["position"]), render.timestamp(e["at"]), e["text"]) for e in body["events"]],
     )
     number = body["events"][0]["fields"]["generation"]
-    which = f"generation {number}, " if number else ""
+    prefix = f"generation {number}, " if number else ""
     print(
-        f"{view.name} version {view.version}, {which}{len(view.events)} events, copy of node "
+        f"{view.name} version {view.version}, {prefix}{len(view.events)} events, read from node "
         f"{view.node}, sha256 {view.sha256}"
     )
 
 
 def _follow(node: str, run_id: str, as_json: bool) -> None:
-    """Print each step as it is settled: a line for people, or one of JSON."""
+    """Print each event as it is settled, as a line of text or JSON."""
     from raftoral.cli import render
     from raftoral.client.clients import follow_json
     from raftoral.convert import to_json
@@ -474,7 +480,7 @@ def _follow(node: str, run_id: str, as_json: bool) -> None:
                     generation = step["generation"]
                     print(f"-- generation {generation}")
                 print(
-                    f"{step['position']:>5}  {render.moment(step['at'])}  {step['text']}",
+                    f"{step['position']:>5}  {render.timestamp(step['at'])}  {step['text']}",
                     flush=True,
                 )
         except KeyboardInterrupt:

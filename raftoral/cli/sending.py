@@ -1,4 +1,4 @@
-"""`signal`, `update`, `query`, `complete`, `fail`, `beat`: the commands that send something to a run."""
+"""The commands that send to a run: `signal`, `update`, `query`, `complete`, `fail` and `beat`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from raftoral.cli.options import (
     RunIdArgument,
     Url,
     client,
-    done,
     fail,
     read_json,
     read_text,
     refuse,
+    report_success,
 )
 
 Payload = Annotated[
@@ -33,7 +33,7 @@ def signal(
     payload: Payload = "null",
     signal_id: Annotated[
         str | None,
-        typer.Option("--id", help="A signal that is sent again with the same id is ignored."),
+        typer.Option("--id", help="An idempotency key: a repeated signal with this id is ignored."),
     ] = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
@@ -43,7 +43,7 @@ def signal(
     with client(node) as http:
         http.signal(run_id, name, value, id=signal_id)
     if as_json:
-        done("", as_json)
+        report_success("", as_json)
 
 
 def update(
@@ -51,7 +51,8 @@ def update(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The update's name.")],
     payload: Payload = "null",
     update_id: Annotated[
-        str | None, typer.Option("--id", help="The run handles an update with the same id once.")
+        str | None,
+        typer.Option("--id", help="An idempotency key: an update with this id is handled once."),
     ] = None,
     timeout: Annotated[
         float | None,
@@ -68,10 +69,10 @@ def update(
     value = read_json(payload, "--payload")
     with client(node) as http:
         try:
-            answer = http.update(run_id, name, value, id=update_id, timeout=timeout)
+            result = http.update(run_id, name, value, id=update_id, timeout=timeout)
         except TimeoutError as error:
             fail(str(error))
-    render.json(answer)
+    render.json(result)
 
 
 def query(
@@ -110,7 +111,7 @@ def complete(
     value = read_json(payload, "--payload")
     with client(node) as http:
         http.complete_callback(_token(token), value)
-    done("the step is completed", as_json)
+    report_success("the step is completed", as_json)
 
 
 def fail_(
@@ -127,23 +128,23 @@ def fail_(
     as_json: AsJson = False,
 ) -> None:
     """Fail a callback, by its token."""
-    more = read_json(details, "--details")
-    if not isinstance(more, dict):
-        refuse('--details is a JSON object such as {"code": 51}')
+    fields = read_json(details, "--details")
+    if not isinstance(fields, dict):
+        refuse('--details must be a JSON object such as {"code": 51}')
     from raftoral.errors import WorkflowFailed
 
     with client(node) as http:
-        http.fail_callback(_token(token), WorkflowFailed(name, message, more))
-    done("the step has failed", as_json)
+        http.fail_callback(_token(token), WorkflowFailed(name, message, fields))
+    report_success("the step has failed", as_json)
 
 
 def beat(token: Token, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Send a heartbeat for a callback, by its token."""
     with client(node) as http:
         http.beat_callback(_token(token))
-    done("the heartbeat is recorded", as_json)
+    report_success("the heartbeat is recorded", as_json)
 
 
 def _token(text: str) -> str:
-    """Return a token; from standard input it stands in no list of processes."""
+    """Return the token, reading it from standard input for ``-``, which keeps it out of the process list."""
     return read_text(text, "TOKEN").strip() if text == "-" else text

@@ -1,4 +1,4 @@
-"""The `.rwf` files that a command is about: named ones, those of folders, and standard input."""
+"""Read and rewrite the `.rwf` files named on the command line, including folders and standard input."""
 
 from __future__ import annotations
 
@@ -30,48 +30,50 @@ Paths = Annotated[
 
 
 def sources(paths: Sequence[str]) -> list[Source]:
-    """Return the sources behind ``paths``: files, folders (searched for `.rwf`), ``-`` for stdin.
+    """Read the sources at ``paths``: files, folders (searched recursively for `.rwf`), or ``-`` for stdin.
 
-    Each file once, in the order of the paths, those of a folder by name. What cannot be read is a
-    wrong call. The parser's tables are looked for in the user's cache from here on.
+    Each file is returned once, in the order of ``paths``; the files of a folder are sorted by name. Exits with 2
+    if a file cannot be read. Also enables the cache of parser tables.
     """
-    # A command on files ends in a moment; looking for garbage would take a tenth of that.
+    # These commands are short-lived, and garbage collection would take a tenth of their time.
     gc.disable()
-    found: dict[str, Source] = {}
+    by_name: dict[str, Source] = {}
     for path in paths:
         for name, data in _files(path):
-            if name not in found:
-                found[name] = source_of(name, data)
+            if name not in by_name:
+                by_name[name] = source_of(name, data)
     cache.keep_tables()
-    return list(found.values())
+    return list(by_name.values())
 
 
 def _files(path: str) -> Iterator[tuple[str, bytes]]:
     if path == STDIN:
         yield "<stdin>", sys.stdin.buffer.read(BYTES_MAX)
         return
-    place = Path(path)
+    location = Path(path)
     try:
-        if not place.is_dir():
-            yield path, read_file(place)
+        if not location.is_dir():
+            yield path, read_file(location)
             return
-        inside = [one for one in sorted(place.rglob("*.rwf")) if not _left_out(one, place)]
-        if not inside:
+        files = [
+            file for file in sorted(location.rglob("*.rwf")) if not _is_skipped(file, location)
+        ]
+        if not files:
             refuse(f"there is no .rwf file in {path}")
-        for one in inside:
-            yield str(one), read_file(one)
+        for file in files:
+            yield str(file), read_file(file)
     except OSError as error:
-        hint = "; try `-` and give it as standard input" if error.errno == errno.EINVAL else ""
+        hint = "; pass `-` to read it from standard input" if error.errno == errno.EINVAL else ""
         refuse(f"cannot read {error.filename or path}: {error.strerror}{hint}")
 
 
-def _left_out(path: Path, folder: Path) -> bool:
+def _is_skipped(path: Path, folder: Path) -> bool:
     hidden = any(part.startswith(".") for part in path.relative_to(folder).parts)
     return hidden or path.is_dir()
 
 
 def source_of(name: str, data: bytes) -> Source:
-    """Return the source in the bytes of a `.rwf` file; exit with 2 if they hold none."""
+    """Decode the contents of a `.rwf` file. Exits with 2 if the file is too large, Python, or not text."""
     from raftoral.lang.source import Source
 
     if len(data) >= BYTES_MAX:
@@ -87,18 +89,18 @@ def source_of(name: str, data: bytes) -> Source:
 
 
 def rewrite(path: Path, text: str) -> None:
-    """Put ``text`` into a file, whole or not at all, with the permissions that it had."""
+    """Replace the contents of a file atomically, preserving its permissions."""
     target = path.resolve()
     try:
         mode = target.stat().st_mode
-        handle, made = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}-")
+        handle, temporary = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}-")
         try:
             with os.fdopen(handle, "w", encoding="utf-8", newline="\n") as file:
                 file.write(text)
-            Path(made).chmod(mode)
-            Path(made).replace(target)
+            Path(temporary).chmod(mode)
+            Path(temporary).replace(target)
         except OSError:
-            Path(made).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
             raise
     except OSError as error:
         fail(f"cannot write {path}: {error.strerror}")

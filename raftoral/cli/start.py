@@ -1,4 +1,4 @@
-"""`start` and `config`: one node in this process until a signal ends it, and its settings."""
+"""The `start` command, which runs a node until it receives a signal, and `config`, which shows its settings."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ project: ContextVar[Mapping[str, Any] | None] = ContextVar("project", default=No
 
 
 _ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("-a",)}
-"""The spellings of the original Raftoral."""
+"""Option aliases for compatibility with the original Raftoral."""
 
 
-def _with_project(found: list[Found]) -> list[Found]:
+def _apply_project_settings(found: list[Found]) -> list[Found]:
     given = project.get() or {}
     return [
         Found(each.setting, _plain(given[each.setting.name]), "the project")
@@ -52,12 +52,15 @@ def _plain(value: object) -> object:
 
 
 def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Return a command with an option for each setting; ``command`` gets what was found, then its own."""
+    """Add an option for each node setting to ``command``.
 
-    def called(**given: Any) -> None:
+    ``command`` receives the resolved settings as its first argument, followed by its own options.
+    """
+
+    def wrapper(**given: Any) -> None:
         own = {name: given.pop(name) for name in parameters if name != "found"}
         try:
-            found = _with_project(find(given, os.environ))
+            found = _apply_project_settings(find(given, os.environ))
         except UsageError as error:
             refuse(str(error))
         command(found, **own)
@@ -71,16 +74,16 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
         *((each.name, _option(each), None) for each in SETTINGS),
         (FILE, Annotated[str | None, file], None),
     ]
-    called.__signature__ = Signature(  # type: ignore[attr-defined]  # typer reads it
+    wrapper.__signature__ = Signature(  # type: ignore[attr-defined]  # typer reads it
         [
             Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=kind)
             for name, kind, default in options
             if name != "found"
         ]
     )
-    called.__annotations__ = {}
-    called.__doc__ = command.__doc__
-    return called
+    wrapper.__annotations__ = {}
+    wrapper.__doc__ = command.__doc__
+    return wrapper
 
 
 def _option(setting: Setting) -> Any:
@@ -106,17 +109,17 @@ def start(
         typer.Option(
             "--bootstrap",
             "-b",
-            help="Be the first node of a new cluster, unless --data has one. The default without --join.",
+            help="Bootstrap a new cluster, unless --data already holds one. This is the default without --join.",
         ),
     ] = False,
 ) -> None:
     """Start a node of a cluster.
 
-    Start all nodes with the same --join and --expect, each with its own addresses and --data. Or start
-    the first one without --join, and the others with its address.
+    Start all nodes with the same --join and --expect, each with its own addresses and --data. Alternatively,
+    start the first node without --join, and pass its address to the others.
 
-    Each option can also be an environment variable (RAFTORAL_STOP_GRACE for --stop-grace) or a line of the
-    file --config (stop_grace = 8). `raftoral config` shows the effective values.
+    Each option can also be set by an environment variable (RAFTORAL_STOP_GRACE for --stop-grace) or in the
+    --config file (stop_grace = 8). `raftoral config` shows the effective values.
     """
     join = next(each for each in found if each.setting.name == "join")
     if bootstrap and join.value:
@@ -131,7 +134,7 @@ def start(
 def config(found: list[Found], as_json: AsJson = False) -> None:
     """Show the settings of a node, and where each comes from.
 
-    Exits with 2, like `start`, if a node cannot run with them.
+    Exits with 2, like `start`, if the settings are invalid.
     """
     from raftoral.cli import render
     from raftoral.runtime.node import Node
@@ -152,9 +155,11 @@ def config(found: list[Found], as_json: AsJson = False) -> None:
 
 
 def _run(found: list[Found]) -> None:
-    """Run a node until a signal; exits with 2 for settings that cannot work."""
+    """Run a node until it receives a signal. Exits with 2 if the settings are invalid."""
     if sys.flags.optimize:
-        refuse("a node does not run under `python -O`: its checks are assertions")
+        refuse(
+            "a node cannot run under `python -O`, which disables the assertions that it relies on"
+        )
     from raftoral.cli import logs
     from raftoral.cli.process import run_until_signal
 

@@ -1,4 +1,4 @@
-"""`test`: runs the test blocks of `.rwf` files, and again with crashes and faults."""
+"""The `test` command: run the test blocks of `.rwf` files, optionally with injected crashes and faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Format(Enum):
-    """How the outcomes are printed."""
+    """The output format."""
 
     TEXT = "text"
     TAP = "tap"
@@ -29,20 +29,20 @@ class Format(Enum):
 
 
 class Crash(Enum):
-    """Where runs are crashed."""
+    """The points at which crashes are injected."""
 
     EVERY = "every"
 
 
 class Faults(Enum):
-    """Which attempts of activities fail."""
+    """The activity attempts into which faults are injected."""
 
     EACH = "each"
 
 
 @dataclass(frozen=True, slots=True)
-class Harder:
-    """What each test is to stand besides its own run, and whether what it reaches is noted."""
+class Injection:
+    """Whether to repeat each test with crashes and with faults, and whether to record coverage."""
 
     crashes: bool
     faults: bool
@@ -50,28 +50,29 @@ class Harder:
 
 
 @dataclass(frozen=True, slots=True)
-class Tried:
-    """What came of one test: of its run, of ``crashes`` with one crash, of ``faults`` with one.
+class CaseResult:
+    """The result of one test, including its repetitions.
 
-    ``wrong`` has, for each thing that is not as expected, where it stands, and what was seen.
+    ``failures`` holds (location, observed behaviour) for each failed expectation. ``crashes`` and ``faults`` count
+    the repetitions with an injected crash or fault.
     """
 
     title: str
     place: str
-    wrong: tuple[tuple[str, str], ...]
+    failures: tuple[tuple[str, str], ...]
     crashes: int = 0
     faults: int = 0
     debug: str = ""
-    """The command that opens its history."""
+    """The command that opens the test's history in the debugger."""
 
 
 @dataclass(frozen=True, slots=True)
-class Tested:
-    """What came of one file: its tests, or the reports of what is wrong with the file itself."""
+class FileResult:
+    """The results of one file's tests, or its diagnostics (``errors``) if it does not compile."""
 
     path: str
-    tried: tuple[Tried, ...]
-    broken: str = ""
+    cases: tuple[CaseResult, ...]
+    errors: str = ""
     covered: tuple[Covered, ...] = ()
 
 
@@ -80,16 +81,18 @@ def run_tests(
         list[str] | None,
         typer.Argument(
             metavar="[PATH]...",
-            help="`.rwf` files, folders, or - for stdin. Default: this folder.",
+            help="`.rwf` files, folders, or - for stdin. Default: the current folder.",
         ),
     ] = None,
     crash: Annotated[
         Crash | None,
-        typer.Option("--crash", help="Run each test again for each event, with a crash after it."),
+        typer.Option("--crash", help="Repeat each test with a crash after each event."),
     ] = None,
     faults: Annotated[
         Faults | None,
-        typer.Option("--faults", help="Run it again for each failure that each attempt may have."),
+        typer.Option(
+            "--faults", help="Repeat each test with each possible failure of each attempt."
+        ),
     ] = None,
     coverage: Annotated[
         bool,
@@ -101,45 +104,44 @@ def run_tests(
 ) -> None:
     """Run the tests of `.rwf` files, on a simulated clock.
 
-    Only mocks are called, and no node is needed. With --crash every, the history
-    and the time of each run with a crash must equal those of the run without one. With --faults each,
-    each attempt of an activity fails once with each error that it declares and once with
-    Unavailable: the run has to end, and only with errors that are declared or the language's own.
-    --coverage lists the lines that no run reaches: statements, and branches (those of an
-    if, a match, a loop, a catch, a parallel, a race, an await with else and a require).
-    Exit code 0: all tests pass; 1: one does not, or a file has errors.
+    Only mocks are called, and no node is needed. With --crash every, each run with an injected crash must have
+    the same history and duration as the run without it. With --faults each, each activity attempt fails once with
+    each declared error and once with Unavailable; the run must finish, and may fail only with a declared or
+    built-in error. --coverage lists the statements and branches that no run reaches (the branches of if, match,
+    loops, catch, parallel, race, await with else, and require). Exit code 0: all tests pass; 1: a test fails, or
+    a file has errors.
     """
-    harder = Harder(crashes=crash is not None, faults=faults is not None, coverage=coverage)
-    found = (_tested(source, harder) for source in sources(paths or ["."]))
+    injection = Injection(crashes=crash is not None, faults=faults is not None, coverage=coverage)
+    results = (_test_file(source, injection) for source in sources(paths or ["."]))
     match output:
         case Format.TEXT:
-            done = _print_text(found)
+            files = _print_text(results)
         case Format.TAP:
             from raftoral.cli.test_reports import tap
 
-            done = list(found)
-            print(tap(done), end="")
+            files = list(results)
+            print(tap(files), end="")
         case Format.JUNIT:
             from raftoral.cli.test_reports import junit
 
-            done = list(found)
-            print(junit(done))
-    failed = any(one.broken or any(each.wrong for each in one.tried) for one in done)
+            files = list(results)
+            print(junit(files))
+    failed = any(file.errors or any(each.failures for each in file.cases) for file in files)
     raise typer.Exit(1 if failed else 0)
 
 
 # ------------------------------------------------------------------ running
-def tested(compiled: Compiled) -> Iterator[str]:
-    """Run the tests of a compiled file once; yield what is wrong with those that fail."""
+def failure_messages(compiled: Compiled) -> Iterator[str]:
+    """Run the tests of a compiled file once, and yield a message for each failure."""
     from raftoral.testing import run_trial
 
     for trial in compiled.trials:
         verdict = run_trial(trial, compiled)
-        for span, seen in verdict.wrong:
-            yield f"test {trial.title!r} fails at {_quoted(compiled.source, span)}\n{seen}"
+        for span, actual in verdict.wrong:
+            yield f"test {trial.title!r} fails at {_location(compiled.source, span)}\n{actual}"
 
 
-def _tested(source: Source, harder: Harder) -> Tested:
+def _test_file(source: Source, injection: Injection) -> FileResult:
     from raftoral.lang.compile import compile_source
     from raftoral.lang.render import render_all
     from raftoral.registry.files import beside
@@ -147,103 +149,103 @@ def _tested(source: Source, harder: Harder) -> Tested:
 
     compiled = compile_source(source, beside(Path(source.path)))
     if compiled.has_errors:
-        return Tested(source.path, (), render_all(compiled.diagnostics, compiled.source))
-    coverage = Coverage(compiled) if harder.coverage else None
+        return FileResult(source.path, (), render_all(compiled.diagnostics, compiled.source))
+    coverage = Coverage(compiled) if injection.coverage else None
     verdicts = (run_trial(trial, compiled, coverage=coverage) for trial in compiled.trials)
-    tried = tuple(_tried(one, compiled, harder, coverage) for one in verdicts)
+    cases = tuple(_test_case(one, compiled, injection, coverage) for one in verdicts)
     covered = () if coverage is None else tuple(coverage.covered())
-    return Tested(source.path, tried, covered=covered)
+    return FileResult(source.path, cases, covered=covered)
 
 
-def _tried(
-    verdict: Verdict, compiled: Compiled, harder: Harder, coverage: Coverage | None
-) -> Tried:
+def _test_case(
+    verdict: Verdict, compiled: Compiled, injection: Injection, coverage: Coverage | None
+) -> CaseResult:
     from raftoral.cli import render
     from raftoral.lang.render import harmless
     from raftoral.testing import crash_trial, fault_trial
     from raftoral.testing.failed import keep
 
     trial = verdict.trial
-    wrong = [(_quoted(compiled.source, span), seen) for span, seen in verdict.wrong]
-    place = _quoted(compiled.source, trial.span)
-    if wrong:  # runs that are harder would say the same again
+    failures = [(_location(compiled.source, span), actual) for span, actual in verdict.wrong]
+    place = _location(compiled.source, trial.span)
+    if failures:  # repetitions with crashes or faults would only report the same failure
         debug = (
             keep(trial.title, verdict.exported, compiled.source.path) if verdict.exported else ""
         )
-        return Tried(trial.title, place, tuple(wrong), debug=debug)
+        return CaseResult(trial.title, place, tuple(failures), debug=debug)
     crashes, faults = [], []
-    if harder.crashes:
+    if injection.crashes:
         runs = crash_trial(trial, compiled, verdict)
-        crashes = list(render.followed(runs, harmless(trial.title), len(verdict.settled)))
-    if harder.faults:
+        crashes = list(render.with_progress(runs, harmless(trial.title), len(verdict.settled)))
+    if injection.faults:
         runs = fault_trial(trial, compiled, verdict, coverage)
-        faults = list(render.followed(runs, harmless(trial.title), None))
-    wrong = [(place, told) for told in (*crashes, *faults) if told]
-    return Tried(trial.title, place, tuple(wrong), len(crashes), len(faults))
+        faults = list(render.with_progress(runs, harmless(trial.title), None))
+    failures = [(place, failure) for failure in (*crashes, *faults) if failure]
+    return CaseResult(trial.title, place, tuple(failures), len(crashes), len(faults))
 
 
-def _quoted(source: Source, span: Span) -> str:
-    """Return a place as `file:line:column: the text of the line`."""
+def _location(source: Source, span: Span) -> str:
+    """Format a location as `file:line:column: source line`."""
     line, column = source.place(span.start)
     return f"{source.path}:{line}:{column}: {source.line(line).strip()}"
 
 
-# ------------------------------------------------------------------ what is printed
-def _print_text(found: Iterator[Tested]) -> list[Tested]:
-    """Print what comes of each file as soon as it is known; return it all."""
+# ------------------------------------------------------------------ output
+def _print_text(results: Iterator[FileResult]) -> list[FileResult]:
+    """Print each file's results as soon as they are available, and return them all."""
     from raftoral.cli import render
     from raftoral.cli.test_reports import coverage_line
     from raftoral.lang.render import harmless
 
-    done = []
-    for one in found:
-        done.append(one)
-        if one.broken:
-            print(f"{one.path}: not run, it has errors")
-            render.reports(one.broken)
+    files = []
+    for file in results:
+        files.append(file)
+        if file.errors:
+            print(f"{file.path}: not run, it has errors")
+            render.diagnostics(file.errors)
             continue
-        print(one.path if one.tried else f"{one.path}: no tests")
-        for each in one.tried:
+        print(file.path if file.cases else f"{file.path}: no tests")
+        for each in file.cases:
             for line in _lines(each):
                 print(harmless(line))
-        for covered in one.covered:
+        for covered in file.covered:
             print(f"  {coverage_line(covered)}")
-    print(summary(done), file=sys.stderr)
-    return done
+    print(summary(files), file=sys.stderr)
+    return files
 
 
-def _lines(tried: Tried) -> Iterator[str]:
-    runs = [(tried.crashes, "crash"), (tried.faults, "fault")]
-    told = ", ".join(_counted(count, what) for count, what in runs if count)
-    again = f" ({told})" if told else ""
-    yield f"  {'FAILED' if tried.wrong else 'ok    '}  {tried.title}{again}"
-    for place, seen in tried.wrong:
+def _lines(case: CaseResult) -> Iterator[str]:
+    runs = [(case.crashes, "crash"), (case.faults, "fault")]
+    counts = ", ".join(_plural(count, noun) for count, noun in runs if count)
+    suffix = f" ({counts})" if counts else ""
+    yield f"  {'FAILED' if case.failures else 'ok    '}  {case.title}{suffix}"
+    for place, actual in case.failures:
         yield f"          {place}"
-        yield from (f"            {line}".rstrip() for line in seen.splitlines())
-    if tried.debug:
-        yield f"          step through it: {tried.debug}"
+        yield from (f"            {line}".rstrip() for line in actual.splitlines())
+    if case.debug:
+        yield f"          step through it: {case.debug}"
 
 
-def summary(done: Sequence[Tested]) -> str:
+def summary(files: Sequence[FileResult]) -> str:
     """Return how many tests passed and failed, and how many runs had a crash or a fault."""
-    tried = [each for one in done for each in one.tried]
-    failed = sum(1 for each in tried if each.wrong)
-    words = [f"{_counted(len(tried) - failed, 'test')} passed"]
+    cases = [each for file in files for each in file.cases]
+    failed = sum(1 for each in cases if each.failures)
+    words = [f"{_plural(len(cases) - failed, 'test')} passed"]
     if failed:
         words.append(f"{failed} failed")
-    broken = sum(1 for one in done if one.broken)
+    broken = sum(1 for file in files if file.errors)
     if broken:
-        words.append(f"{_counted(broken, 'file')} with errors")
-    crashes = sum(each.crashes for each in tried)
+        words.append(f"{_plural(broken, 'file')} with errors")
+    crashes = sum(each.crashes for each in cases)
     if crashes:
-        words.append(f"{_counted(crashes, 'run')} with a crash")
-    faults = sum(each.faults for each in tried)
+        words.append(f"{_plural(crashes, 'run')} with a crash")
+    faults = sum(each.faults for each in cases)
     if faults:
-        words.append(f"{_counted(faults, 'run')} with a fault")
-    return f"{_counted(len(done), 'file')}: {', '.join(words)}"
+        words.append(f"{_plural(faults, 'run')} with a fault")
+    return f"{_plural(len(files), 'file')}: {', '.join(words)}"
 
 
-def _counted(count: int, what: str) -> str:
+def _plural(count: int, noun: str) -> str:
     if count == 1:
-        return f"1 {what}"
-    return f"{count} {what}es" if what.endswith("sh") else f"{count} {what}s"
+        return f"1 {noun}"
+    return f"{count} {noun}es" if noun.endswith("sh") else f"{count} {noun}s"

@@ -1,4 +1,4 @@
-"""`tokens`: who may use the API."""
+"""The `tokens` commands: list, create and revoke API tokens."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, leaves_to_subcommand, tell
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, has_subcommand, print_error
 
 app = typer.Typer(help="List, create or revoke API tokens.")
 
@@ -14,26 +14,29 @@ app = typer.Typer(help="List, create or revoke API tokens.")
 @app.callback(invoke_without_command=True)
 def tokens(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List the tokens, without their secrets."""
-    if leaves_to_subcommand(context):
+    if has_subcommand(context):
         return
     from raftoral.cli import render
 
     with client(node) as http:
-        found = http.tokens()
+        views = http.tokens()
     if as_json:
-        render.json(found)
+        render.json(views)
         return
-    rows = [(t.id, t.name, ",".join(t.scopes), t.state, render.moment(t.expires_at)) for t in found]
+    rows = [
+        (t.id, t.name, ",".join(t.scopes), t.state, render.timestamp(t.expires_at)) for t in views
+    ]
     render.table(("id", "name", "scopes", "state", "expires"), rows)
 
 
 @app.command()
 def create(
     scope: Annotated[
-        str, typer.Option("--scope", help="Some of read,values,act,operate,admin; or all.")
+        str,
+        typer.Option("--scope", help="Comma-separated: read, values, act, operate, admin; or all."),
     ],
     expires: Annotated[
-        str, typer.Option("--expires", metavar="SPAN", help="How long it is valid.")
+        str, typer.Option("--expires", metavar="DURATION", help="How long the token is valid.")
     ] = "90d",
     name: Annotated[str, typer.Option("--name", help="The holder's name, for the audit log.")] = "",
     node: Url = DEFAULT_URL,
@@ -49,20 +52,22 @@ def create(
 
 @app.command()
 def revoke(
-    token: Annotated[str, typer.Argument(metavar="ID", help="As `raftoral tokens` lists it.")],
+    token: Annotated[
+        str, typer.Argument(metavar="ID", help="The token's id, from `raftoral tokens`.")
+    ],
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Revoke a token. Exit code 5: not all nodes know it yet."""
+    """Revoke a token. Exit code 5: some nodes have not confirmed the revocation yet."""
     with client(node) as http:
-        report("the token", http.revoke_token(token))
+        report_revocation("the token", http.revoke_token(token))
 
 
-def report(what: str, unconfirmed: list[int]) -> None:
-    """Say that something is revoked, and which nodes may not know it."""
-    print(f"{what} is revoked")
+def report_revocation(subject: str, unconfirmed: list[int]) -> None:
+    """Report a revocation. If any nodes have not confirmed it, list them and exit with 5."""
+    print(f"{subject} is revoked")
     if unconfirmed:
         nodes = ", ".join(map(str, unconfirmed))
-        tell(
+        print_error(
             f"these nodes have not confirmed it: {nodes}. Their API may accept it for up to five minutes"
         )
         raise typer.Exit(5)

@@ -1,4 +1,4 @@
-"""`attention` and `top`: the first page of the console, for a terminal."""
+"""The `attention` and `top` commands: the console's overview page, in a terminal."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
     """
     with client(node) as http:
-        found = http.attention()
+        report = http.attention()
     if as_json:
-        render.json(found)
+        render.json(report)
         return
-    title, columns, rows = _causes(found, len(found.causes))
+    title, columns, rows = _causes(report, len(report.causes))
     print(title)
     if rows:
         render.table(columns, rows)
-    for view in found.rollbacks:
+    for view in report.rollbacks:
         print(f"{rollback_line(view)}. See `raftoral versions compare {view.name}`")
 
 
@@ -50,7 +50,7 @@ def top(
 ) -> None:
     """Watch the cluster, its problems and the newest runs.
 
-    Ctrl-C ends it. In a pipe it prints once.
+    Press Ctrl-C to quit. In a pipe, it prints once and exits.
     """
     with client(node) as http, suppress(KeyboardInterrupt):
         render.watch(_screens(http, where, every))
@@ -63,7 +63,7 @@ def _screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
         try:
             yield (last := _screen(http, where))
         except Unavailable as error:
-            yield [(f"What you see is old: {error}", (), []), *last]
+            yield [(f"This data is stale: {error}", (), []), *last]
 
 
 def _screen(http: Client, where: str) -> list[Table]:
@@ -71,8 +71,8 @@ def _screen(http: Client, where: str) -> list[Table]:
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
         (
-            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up (Ctrl-C ends this)",
-            ("severity", "what"),
+            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up (Ctrl-C to quit)",
+            ("severity", "message"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),
         _causes(http.attention(), 8),
@@ -84,7 +84,7 @@ def _screen(http: Client, where: str) -> list[Table]:
     ]
 
 
-def _causes(found: AttentionView, most: int) -> Table:
+def _causes(report: AttentionView, limit: int) -> Table:
     rows: list[tuple[str, ...]] = [
         (
             f"{c.runs:,}",
@@ -93,9 +93,9 @@ def _causes(found: AttentionView, most: int) -> Table:
             took(_now() - c.since),
             cause_line(c),
         )
-        for c in found.causes[:most]
+        for c in report.causes[:limit]
     ]
-    return headline(found), ("runs", "workflow", "first", "since", "cause"), rows
+    return headline(report), ("runs", "workflow", "first", "since", "cause"), rows
 
 
 def _now() -> int:

@@ -1,4 +1,4 @@
-"""`versions`: which versions of workflows there are, their source, and which of them new runs take."""
+"""The `versions` and `migrate` commands: inspect, activate and retire versions, and move runs between them."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import typer
 from raftoral.cli.canary import MaxFailed, MinRuns, Share, compare, name_and_version
 from raftoral.cli.options import (
     DEFAULT_URL,
+    AllowChangedCompensations,
     AsJson,
-    OtherUndo,
     Sign,
     Url,
     Where,
     client,
-    leaves_to_subcommand,
+    has_subcommand,
     refuse,
     signature_of,
 )
@@ -27,25 +27,26 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.views import DefinitionView
 
-app = typer.Typer(help="List the versions of workflows, or go back to one.")
+app = typer.Typer(help="List the versions of workflows, or manage them.")
 
 Version = Annotated[
     str, typer.Argument(metavar="NAME@VERSION", help="For example order@2.", show_default=False)
 ]
-Note = Annotated[str, typer.Option("--note", help="Why; `raftoral versions` shows it.")]
+Note = Annotated[str, typer.Option("--note", help="The reason; `raftoral versions` shows it.")]
 
 
 @app.callback(invoke_without_command=True)
 def versions(
     context: typer.Context,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Only those of one workflow.")
+        str | None,
+        typer.Option("--name", metavar="NAME", help="Only the versions of this workflow."),
     ] = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """List the versions of all workflows, and which of them new runs take."""
-    if leaves_to_subcommand(context):
+    """List the versions of all workflows, and their shares of new runs."""
+    if has_subcommand(context):
         return
     with client(node) as http:
         views = [each for each in http.definitions() if name in (None, each.name)]
@@ -62,11 +63,11 @@ def versions(
                 view.name,
                 str(view.version),
                 view.kind,
-                view.state,
+                _state(view),
                 _share(view),
-                render.moment(view.at) if view.at else "",
+                render.timestamp(view.at) if view.at else "",
                 view.by,
-                f"rolled back: {view.rollback}" if view.rollback else view.note,
+                view.rollback or view.note,
                 view.meaning_hash[:12],
             )
             for view in views
@@ -74,10 +75,15 @@ def versions(
     )
 
 
+def _state(view: DefinitionView) -> str:
+    """Return the label for a version's state. A version that the cluster rolled back is stored as retiring."""
+    return "rolled back" if view.rollback and view.state == "retiring" else view.state
+
+
 def _share(view: DefinitionView) -> str:
     if not view.share:
         return ""
-    limit = "" if view.max_failed is None else f", {view.max_failed:g} % may fail"
+    limit = "" if view.max_failed is None else f" (rollback above {view.max_failed:g} % failed)"
     return f"{view.share} %{limit}"
 
 
@@ -85,7 +91,7 @@ def _share(view: DefinitionView) -> str:
 def show(version: Version, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Print the source of a version.
 
-    With --json also its errors, schemas and picture.
+    With --json, also print its errors, schemas and diagram.
     """
     from raftoral.cli import render
 
@@ -101,32 +107,32 @@ def export(
     versions: Annotated[
         list[str], typer.Argument(metavar="NAME@VERSION...", help="For example order@2.")
     ],
-    file: Annotated[Path, typer.Option("--to", metavar="FILE.bundle", help="Where to write it.")],
+    file: Annotated[Path, typer.Option("--to", metavar="FILE.bundle", help="The bundle to write.")],
     sign: Sign = None,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Write versions to a file.
+    """Write versions to a bundle file.
 
-    `raftoral deploy FILE.bundle` brings them to another cluster.
+    `raftoral deploy FILE.bundle` deploys them to another cluster.
     """
     from raftoral.registry.bundles import SUFFIX, Bundle
 
     if file.suffix != SUFFIX:
-        refuse(f"the name of a bundle ends with {SUFFIX}, unlike {file}")
+        refuse(f"{file}: the name of a bundle must end with {SUFFIX}")
     with client(node) as http:
-        found = [http.definition(*name_and_version(each)) for each in versions]
+        definitions = [http.definition(*name_and_version(each)) for each in versions]
     try:
-        file.write_bytes(Bundle(found, signature_of(sign, found)).encode())
+        file.write_bytes(Bundle(definitions, signature_of(sign, definitions)).encode())
     except OSError as error:
         refuse(f"cannot write {file}: {error.strerror}")
-    print(f"{', '.join(map(str, found))} written to {file}{', signed' * (sign is not None)}")
+    print(f"{', '.join(map(str, definitions))} written to {file}{', signed' * (sign is not None)}")
 
 
 @app.command()
 def diff(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The workflow.")],
-    old: Annotated[int, typer.Argument(metavar="OLD", min=1)],
-    new: Annotated[int, typer.Argument(metavar="NEW", min=1)],
+    old: Annotated[int, typer.Argument(metavar="OLD", min=1, help="The old version.")],
+    new: Annotated[int, typer.Argument(metavar="NEW", min=1, help="The new version.")],
     node: Url = DEFAULT_URL,
 ) -> None:
     """Show how the sources of two versions differ, as a unified diff."""
@@ -149,9 +155,10 @@ def activate(
     note: Note = "",
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Send new runs to a version, or a share of them.
+    """Send all new runs, or a share of them, to a version.
 
-    That promotes a canary, or rolls back to an older version: newer ones retire. Live runs stay on their version.
+    Use this to promote a canary, or to roll back to an older version, which retires the newer ones. Live runs
+    stay on their version.
     """
     name, number = name_and_version(version)
     with client(node) as http:
@@ -161,11 +168,11 @@ def activate(
         )  # fmt: skip
         share = "new runs take it" if percent == 100 else f"{percent} % of the new runs take it"
         print(f"{version} is active; {share}")
-        _not_reached(http, name)
+        _print_unaffected(http, name)
 
 
-def _not_reached(http: Client, name: str) -> None:
-    """Print what the choice of a version does not change: live runs of retired ones, callers, schedules."""
+def _print_unaffected(http: Client, name: str) -> None:
+    """Print what a change of version does not affect: live runs of retired versions, pinned callers and schedules."""
     from raftoral.cli.compatibility import LIVE
     from raftoral.runtime.canary_views import pinned_callers
 
@@ -196,37 +203,43 @@ app.command()(compare)
 @app.command()
 def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """Start no new runs on a version; its live runs continue."""
-    _set(node, version, "retiring", note)
+    _set_state(node, version, "retiring", note)
     print(f"{version} takes no new runs")
     with client(node) as http:
-        _not_reached(http, name_and_version(version)[0])
+        _print_unaffected(http, name_and_version(version)[0])
 
 
 @app.command()
 def remove(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """Remove a retired version that no run needs.
 
-    A run needs it as long as its history is kept.
+    A run needs its version for as long as its history is retained.
     """
-    _set(node, version, "removed", note)
-    print(f"{version} is removed; no other code can get its number")
+    _set_state(node, version, "removed", note)
+    print(f"{version} is removed; its number cannot be reused for other code")
 
 
 def migrate(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The workflow.")],
-    old: Annotated[int, typer.Option("--from", min=1, metavar="VERSION")],
-    new: Annotated[int, typer.Option("--to", min=1, metavar="VERSION")],
+    old: Annotated[
+        int, typer.Option("--from", min=1, metavar="VERSION", help="The runs' current version.")
+    ],
+    new: Annotated[
+        int, typer.Option("--to", min=1, metavar="VERSION", help="The version to migrate to.")
+    ],
     run: Annotated[
         list[str] | None, typer.Option("--run", metavar="ID", help="Only this run; repeatable.")
     ] = None,
     where: Where = "",
-    other_undo: OtherUndo = False,
+    other_undo: AllowChangedCompensations = False,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Migrate live runs to a compatible version.
 
-    A version is compatible if their histories replay on it. They keep their ids, cells, timers and pending messages. Other runs stay, and are listed. You can migrate back
-    in the same way, as long as the older version is compatible. Exit code 1: at least one run stayed.
+    A version is compatible with a run if the run's history replays on it. Migrated runs keep their ids,
+    checkpoints, timers and pending messages. Incompatible runs stay on their version and are listed. You can
+    migrate back in the same way, as long as the older version is compatible. Exit code 1: at least one run was
+    not migrated.
     """
     from raftoral.cli import render
     from raftoral.cli.compatibility import LIVE, all_runs
@@ -235,7 +248,7 @@ def migrate(
     moved, stayed = 0, 0
     with client(node) as http:
         ids = run or [each.id for each in all_runs(http, LIVE, name=name, version=old, where=where)]
-        for each in render.followed(ids, f"moving the runs of {name}", len(ids)):
+        for each in render.with_progress(ids, f"migrating the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)
                 moved += 1
@@ -249,7 +262,7 @@ def migrate(
         raise typer.Exit(1)
 
 
-def _set(node: str, version: str, state: str, note: str) -> None:
+def _set_state(node: str, version: str, state: str, note: str) -> None:
     name, number = name_and_version(version)
     by = os.environ.get("USER", "")
     with client(node) as http:

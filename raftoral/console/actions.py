@@ -1,4 +1,4 @@
-"""What a person can do on a page: one request of the HTTP API, what it will do, and the command that does the same."""
+"""The console's actions. Each has an HTTP request, a description of its effect, and the equivalent command."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BULK_MAX: Final = 1_000
 
 
 class Field(NamedTuple):
-    """An input of a form; its ``name`` is a path in the body. It has a text, JSON, or one of some ``choices``."""
+    """A form input for a string, for JSON, or for one of ``choices``. ``name`` is a dotted path in the body."""
 
     name: str
     label: str
@@ -30,10 +30,10 @@ class Field(NamedTuple):
 
 
 class Action(NamedTuple):
-    """A POST to ``path`` that needs ``scope``.
+    """A POST to ``path`` that requires ``scope``.
 
-    ``once`` is the field of the body that makes a second press harmless. With ``each`` the path lists runs, and
-    that is asked of each of them.
+    ``once`` names the body field that deduplicates a second click. If ``each`` is set, ``path`` lists runs
+    instead, and the operation named by ``each`` is sent to each of them.
     """
 
     label: str
@@ -47,15 +47,15 @@ class Action(NamedTuple):
     each: str = ""
 
 
-_REASON: Final = (Field("reason", "Why? The reason is kept."),)
+_REASON: Final = (Field("reason", "Reason (it is recorded)"),)
 _RETRY: Final = (
-    "goes on from the step that failed, with the same idempotency key. Steps that were compensated are done "
-    "again; the others stay done."
+    "continues from the failed step, with the same idempotency key. Compensated steps are repeated; "
+    "other completed steps are not."
 )
 
 
 def segment(name: object) -> str:
-    """Return a name as one segment of a path."""
+    """Percent-encode a name as one path segment."""
     return quote(str(name), safe="")
 
 
@@ -73,83 +73,87 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
     return action._replace(fields=_REASON, once="request")
 
 
-def first_aid(run: RunView) -> Action | None:
-    """Return what lets a run go on, if it has stopped."""
+def recovery_action(run: RunView) -> Action | None:
+    """Return the action that continues a stopped run (retry or resume), or None."""
     if run.ended and run.status != "completed":
-        return _verb(run.id, "retry", "act", f"It {_RETRY}")._replace(
+        return _verb(run.id, "retry", "act", f"The run {_RETRY}")._replace(
             body={"generation": run.generation}
         )
     if run.status == "paused" or (run.status == "parked" and run.owner):
         effect = (
-            "It begins now, before its turn." if run.queue else "It goes on with its next step."
+            "The run skips the queue and starts now."
+            if run.queue
+            else "The run continues with its next step."
         )
         return _verb(run.id, "resume", "act", effect)._replace(once="request")
     return None
 
 
 def of_run(run: RunView) -> Iterator[Action]:
-    """Yield the ways to stop a live run or one of its compensations."""
+    """Yield the actions that pause or end a live run, or skip one of its compensations."""
     if run.ended:
         return
     if run.status != "paused" or run.queue:
         yield _with_reason(
-            run.id, "pause", "No step begins until you resume it. Running steps finish."
+            run.id, "pause", "No step starts until you resume the run. Running steps finish."
         )
     for step in run.standing:
         if step.path.startswith("undo/"):
-            effect = f"{step.name} is not tried any more. The run goes on as if it were done."
+            effect = f"{step.name} is no longer retried. The run continues as if it had completed."
             action = _with_reason(run.id, "skip", effect, step.path)
             yield action._replace(label=f"Skip {step.path}", body={"step": step.path})
-    effect = "It stops at the step where it waits, cleans up and compensates."
-    # In a dialog, people press a plain "Cancel" to do nothing.
+    effect = "The run stops at its current step, cleans up and runs its compensations."
+    # In a dialog, a plain "Cancel" would be mistaken for "close this dialog".
     yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")
     yield _with_reason(
-        run.id, "terminate", "It ends at once. None of its code runs, so nothing is compensated."
+        run.id,
+        "terminate",
+        "The run ends immediately. None of its code runs, so nothing is compensated.",
     )
 
 
 def fork(run: RunView) -> Action:
-    """Return the fork of a run."""
-    effect = (
-        "A new run begins with the first events of this one, and really does all steps that follow."
-    )
-    fields = Field("position", "How many events", is_text=False), Field("id", "Id of the new run")
+    """Return the action that forks a run."""
+    effect = "A new run starts with the first events of this run. It executes all later steps, with their side effects."
+    fields = Field("position", "Number of events", is_text=False), Field("id", "Id of the new run")
     return _verb(run.id, "fork", "operate", effect, "--at", "N", "--id", "ID")._replace(
         fields=fields
     )
 
 
-def mail(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str], Action]:
-    """Return a form for each signal and update that a live run takes, by kind and name."""
-    found = {}
+def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str], Action]:
+    """Return a form for each signal and update that a live run accepts, keyed by (kind, name)."""
+    forms = {}
     for kind in () if run.ended else ("signal", "update"):
-        waited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
-        for name, schema in (waited | schemas.get(f"{kind}s", {})).items():
-            effect = f"The run gets the {kind} {name}, once. You cannot take it back."
+        awaited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
+        for name, schema in (awaited | schemas.get(f"{kind}s", {})).items():
+            effect = f"The run receives the {kind} {name} once. This cannot be undone."
             action = _verb(run.id, kind, "act", effect, name, "--payload", "JSON")
             fields = _fields(schema, schemas.get("components", {}))
-            found[kind, name] = action._replace(
+            forms[kind, name] = action._replace(
                 label=f"Send {name}",
                 path=f"{action.path}s/{segment(name)}",
                 body={} if any(each.name == "payload" for each in fields) else {"payload": {}},
                 fields=fields,
                 once="id",
             )
-    return found
+    return forms
 
 
 def _fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
-    def plain(one: dict[str, Any]) -> Any:
+    def resolve(one: dict[str, Any]) -> Any:
         kinds = [each for each in one.get("anyOf", ()) if each.get("type") != "null"]
         one = kinds[0] if len(kinds) == 1 else one
         return components.get(one.get("$ref", "").rpartition("/")[2], one)
 
-    whole = plain(schema)
-    if "properties" not in whole:
-        return (_field("payload", "value", whole, required=whole.get("type", "null") != "null"),)
+    resolved = resolve(schema)
+    if "properties" not in resolved:
+        return (
+            _field("payload", "value", resolved, required=resolved.get("type", "null") != "null"),
+        )
     return tuple(
-        _field(f"payload.{name}", name, plain(one), required=name in whole.get("required", ()))
-        for name, one in whole["properties"].items()
+        _field(f"payload.{name}", name, resolve(one), required=name in resolved.get("required", ()))
+        for name, one in resolved["properties"].items()
     )
 
 
@@ -164,12 +168,12 @@ def _field(name: str, label: str, schema: dict[str, Any], *, required: bool) -> 
 
 
 def of_cause(cause: CauseView) -> Action | None:
-    """Return the retry of the runs that failed for one cause."""
+    """Return the action that retries all runs with one failure cause, or None for other kinds of cause."""
     if cause.kind != "failed":
         return None
     number = min(cause.runs, BULK_MAX)
     label = "Retry" if number == 1 else f"Retry {'all ' * (number == cause.runs)}{number:,}"
-    effect = f"{plural(number, 'run')} of {cause.workflow}. Each {_RETRY}"
+    effect = f"{plural(number, 'run')} of {cause.workflow}. Each run {_RETRY}"
     path = f"/v1/runs?limit={number}&where={segment(cause.where)}"
     return Action(
         label, effect, _command("bulk", "retry", "--where", cause.where), "act", path, each="retry"
@@ -177,7 +181,7 @@ def of_cause(cause: CauseView) -> Action | None:
 
 
 def of_canary(view: ComparisonView) -> Iterator[Action]:
-    """Yield the ways to change the share of a canary, promote it, or roll it back."""
+    """Yield the actions that change the share of a canary, promote it, or roll it back."""
 
     def activate(label: str, version: int, effect: str, *words: str) -> Action:
         command = _command("versions", "activate", f"{view.name}@{version}", *words)
@@ -199,7 +203,7 @@ def of_canary(view: ComparisonView) -> Iterator[Action]:
 
 
 def of_schedule(schedule: ScheduleView) -> list[Action]:
-    """Return "run now", and pause or resume."""
+    """Return the actions of a schedule: "Run now", and pause or resume."""
 
     def verb(word: str, label: str, effect: str, **more: Any) -> Action:
         path = f"/v1/schedules/{segment(schedule.id)}/{word}"
@@ -207,15 +211,15 @@ def of_schedule(schedule: ScheduleView) -> list[Action]:
             label, effect, _command("schedules", word, schedule.id), "operate", path, **more
         )
 
-    effect = f"A run of {schedule.spec.name} begins now, even if another one is running."
+    effect = f"A run of {schedule.spec.name} starts now, even if another one is running."
     return [
         verb("trigger", "Run now", effect, once="at"),
-        verb("resume", "Resume", "It starts runs again, from now on.", once="request")
+        verb("resume", "Resume", "The schedule starts runs again, from now on.", once="request")
         if schedule.paused
         else verb(
             "pause",
             "Pause",
-            "It starts no runs, and does not catch up later.",
+            "The schedule starts no runs, and does not catch up later.",
             once="request",
             fields=_REASON,
         ),

@@ -1,6 +1,6 @@
-"""`raftoral demo --agent`: an agent on three nodes, its owner killed while its tools run side by side.
+"""`raftoral demo --agent`: run an agent on three nodes and kill its owner during parallel tool calls.
 
-The services that the agent calls are here, outside of the nodes, and count what they are asked for.
+The mock services that the agent calls run in this process, outside the nodes, and record every request.
 """
 
 from __future__ import annotations
@@ -14,7 +14,13 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final, Self
 
 from raftoral._assets import asset
-from raftoral.cli.demo.cluster import PATIENCE_SECONDS, DemoFailed, form, in_folder, processes
+from raftoral.cli.demo.cluster import (
+    TIMEOUT_SECONDS,
+    DemoFailed,
+    form_cluster,
+    in_folder,
+    processes,
+)
 from raftoral.client.clients import Client
 from raftoral.replay.describe import describe
 from raftoral.replay.history import Remembered, decode
@@ -27,11 +33,11 @@ if TYPE_CHECKING:
 
 RUN: Final = "research-1"
 SLOWEST: Final = "search: snow"
-"""The call that is not answered before its caller is killed."""
+"""The call whose response is delayed until its caller has been killed."""
 
 
 def run_agent_demo(*, keep: bool = False) -> int:
-    """Run the demo; return 0 if no answer of the model was paid for twice, else 1."""
+    """Run the demo. Return 0 if no model request was repeated, else 1."""
     if find_spec("pydantic_ai") is None:
         print("demo: the agent needs Pydantic AI: pip install 'raftoral[pydantic-ai]'")
         return 1
@@ -42,45 +48,45 @@ def _demo(folder: Path) -> int:
     with _Services() as services:
         os.environ["DESK_SERVICES"] = services.url
         with processes(folder, asset("workflows") / "agent.py", folder / "journal") as nodes:
-            _walk(nodes, services)
-    asked = Counter(call for call in services.calls if call.startswith("model: "))
-    twice = asked.total() - len(asked)
-    print(f"{asked.total()} model requests, {twice} paid twice")
-    return 1 if twice else 0
+            _kill_during_search(nodes, services)
+    requests = Counter(call for call in services.calls if call.startswith("model: "))
+    repeated = requests.total() - len(requests)
+    print(f"{requests.total()} model requests, {repeated} repeated")
+    return 1 if repeated else 0
 
 
-def _walk(nodes: list[NodeProcess], services: _Services) -> None:
-    form(nodes)
+def _kill_during_search(nodes: list[NodeProcess], services: _Services) -> None:
+    form_cluster(nodes)
     print(f"three nodes: {', '.join(f'{n.name} (process {n.pid})' for n in nodes)}")
     with Client([node.url for node in nodes]) as client:
         client.start("research", "will it rain?", id=RUN)
-        print("an agent, whose model is a local stand-in, searches for three things side by side")
-        end = time.monotonic() + PATIENCE_SECONDS
-        # One answer of the model, and two of the three searches.
-        while _parts(client) < 3 or SLOWEST not in services.calls:
-            if time.monotonic() > end:
-                raise DemoFailed("the agent does not get to its searches")
+        print("an agent with a local mock model runs three searches in parallel")
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        # Wait for one model response and two of the three searches.
+        while _count_remembered(client) < 3 or SLOWEST not in services.calls:
+            if time.monotonic() > deadline:
+                raise DemoFailed("timed out waiting for the agent to start its searches")
             time.sleep(0.02)
         owner = client.show(RUN).owner
         victim = next(node for node in nodes if node.number == owner)
         victim.kill()
-        print(f"kill -9 of node {victim.name}, which had answers to 2 of 3 searches")
+        print(f"kill -9 of node {victim.name}, which had finished 2 of 3 searches")
         services.released.set()
-        view = client.wait(RUN, timeout=PATIENCE_SECONDS)
-        print(f"another node went on; the run is {view.status}: {view.result!r}\n")
+        view = client.wait(RUN, timeout=TIMEOUT_SECONDS)
+        print(f"another node took over; the run is {view.status}: {view.result!r}\n")
         for data in client.history(RUN).events:
             print(f"  {describe(decode(data))}")
-    print("\nwhat the model and the tools were asked for:")
+    print("\nrequests received by the model and the tools:")
     for call, times in Counter(services.calls).items():
         print(f"  {times} x {call}")
 
 
-def _parts(client: Client) -> int:
+def _count_remembered(client: Client) -> int:
     return sum(isinstance(decode(data), Remembered) for data in client.history(RUN).events)
 
 
 class _Services:
-    """What the agent calls by HTTP. ``calls`` are those so far; the slowest waits until ``released``."""
+    """The agent's mock HTTP services. Records ``calls``, and blocks `SLOWEST` until ``released`` is set."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -92,12 +98,12 @@ class _Services:
                 call = self.rfile.read(int(self.headers["Content-Length"])).decode()
                 services.calls.append(call)
                 if call == SLOWEST:
-                    services.released.wait(PATIENCE_SECONDS)
+                    services.released.wait(TIMEOUT_SECONDS)
                 self.send_response(204)
                 self.end_headers()
 
             def log_message(self, *_args: object) -> None:
-                """Write no log."""
+                """Suppress the request log."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self._server.server_port}"

@@ -1,7 +1,7 @@
-"""What must hold after the demo, as a pure function of what was collected.
+"""Verify the demo's invariants, as a pure function of the collected evidence.
 
-Relies on no single report: the steps are counted in each node's own history, the attempts in a
-journal that the activities wrote themselves, the results in the answers to clients.
+The sources are independent: steps are counted in each node's own history, attempts in a journal that the
+activities write, and results in the responses to clients.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Evidence:
-    """What was asked for, what clients saw, and what each node holds.
+    """The runs that were started, the responses that clients saw, and the histories on each node.
 
-    ``wrong`` says what is wrong with a run's result, or nothing. ``histories`` is by node, then
-    by run; ``attempts`` counts the journal's idempotency keys.
+    ``check_result`` takes a run id and its result, and returns a description of the problem or None. ``histories`` is
+    keyed by node, then by run. ``attempts`` counts the idempotency keys in the journal.
     """
 
     started: frozenset[str]
-    wrong: Callable[[str, object], str | None]
+    check_result: Callable[[str, object], str | None]
     final: Mapping[str, Mapping[str, RunView]]
     acknowledged: Mapping[str, bytes]
     contradictions: list[str]
@@ -41,7 +41,7 @@ class Evidence:
 
 @dataclass
 class Verdict:
-    """What was found: runs lost, steps settled twice, and every other finding, in words."""
+    """The violations found: lost runs, steps settled twice, and messages for all other findings."""
 
     lost: set[str] = field(default_factory=set)
     twice: set[tuple[str, str, str]] = field(default_factory=set)
@@ -49,8 +49,8 @@ class Verdict:
     settled: int = 0
 
     @property
-    def holds(self) -> bool:
-        """Return whether everything that was promised was kept."""
+    def passed(self) -> bool:
+        """Whether all invariants hold."""
         return not (self.lost or self.twice or self.findings)
 
     def lines(self) -> Iterator[str]:
@@ -61,50 +61,50 @@ class Verdict:
 
 
 def verify(evidence: Evidence) -> Verdict:
-    """Return whether every run ended right, once, with the same history on every node."""
+    """Check that every run completed once, with the correct result and the same history on every node."""
     verdict = Verdict()
-    _results(evidence, verdict)
+    _check_results(evidence, verdict)
     for node, histories in evidence.histories.items():
-        _histories(node, histories, evidence, verdict)
-    _identical(evidence, verdict)
+        _check_histories(node, histories, evidence, verdict)
+    _check_identical(evidence, verdict)
     return verdict
 
 
-def _results(evidence: Evidence, verdict: Verdict) -> None:
+def _check_results(evidence: Evidence, verdict: Verdict) -> None:
     for run in evidence.contradictions:
         verdict.lost.add(run)
         verdict.findings.append(f"run {run}: two clients were shown different results")
     for node, views in evidence.final.items():
         for run in sorted(evidence.started):
-            problem = _problem(run, views.get(run), evidence)
+            problem = _run_problem(run, views.get(run), evidence)
             if problem is not None:
                 verdict.lost.add(run)
                 verdict.findings.append(f"run {run} on node {node}: {problem}")
 
 
-def _problem(run: str, view: RunView | None, evidence: Evidence) -> str | None:
+def _run_problem(run: str, view: RunView | None, evidence: Evidence) -> str | None:
     if view is None:
-        return "it was acknowledged as started and is not there"
+        return "it was acknowledged as started but is missing"
     if view.status != "completed":
         why = f"{view.error.name}: {view.error.message}" if view.error else view.reason
         return f"it is {view.status} {why}".rstrip()
-    shown = evidence.acknowledged.get(run)
-    if shown is not None and shown != to_json(view.result):
-        return "its result is not the one that a client was shown"
-    return evidence.wrong(run, view.result)
+    acknowledged = evidence.acknowledged.get(run)
+    if acknowledged is not None and acknowledged != to_json(view.result):
+        return "its result differs from the one that a client was shown"
+    return evidence.check_result(run, view.result)
 
 
-def _histories(
+def _check_histories(
     node: str, histories: Mapping[str, HistoryView], evidence: Evidence, verdict: Verdict
 ) -> None:
     settled = 0
     for run, view in histories.items():
-        done, generation = _settled(view)
-        settled += len(done)
-        verdict.twice |= {(node, run, path) for path, count in done.items() if count > 1}
+        settlements, generation = _count_settlements(view)
+        settled += len(settlements)
+        verdict.twice |= {(node, run, path) for path, count in settlements.items() if count > 1}
         verdict.findings += [
             f"node {node} settled {run}/{path}, and no attempt of it is in the journal"
-            for path in sorted(done)
+            for path in sorted(settlements)
             if evidence.attempts[f"{run}/{generation}/{path}"] == 0
         ]
     if missing := evidence.started - histories.keys():
@@ -112,20 +112,22 @@ def _histories(
     verdict.settled = max(verdict.settled, settled)
 
 
-def _settled(view: HistoryView) -> tuple[Counter[str], int]:
+def _count_settlements(view: HistoryView) -> tuple[Counter[str], int]:
     """Return how often each path is settled in a history, and the history's generation."""
     events = [decode(data) for data in view.events]
-    done = Counter(event.path for event in events if isinstance(event, ActivityEnded))
+    settlements = Counter(event.path for event in events if isinstance(event, ActivityEnded))
     generation = next((e.generation for e in events if isinstance(e, RunStarted)), 0)
-    return done, generation
+    return settlements, generation
 
 
-def _identical(evidence: Evidence, verdict: Verdict) -> None:
+def _check_identical(evidence: Evidence, verdict: Verdict) -> None:
     for run in sorted(evidence.started):
         copies = {n: h[run] for n, h in evidence.histories.items() if run in h}
         for node, view in copies.items():
             if hashlib.sha256(b"".join(view.events)).hexdigest() != view.sha256:
-                verdict.findings.append(f"node {node}: the digest of {run} is not of its bytes")
+                verdict.findings.append(
+                    f"node {node}: the digest of {run} does not match its events"
+                )
         if len({tuple(view.events) for view in copies.values()}) > 1:
             lengths = ", ".join(f"{n}: {len(v.events)}" for n, v in sorted(copies.items()))
             verdict.findings.append(f"run {run}: the nodes hold different histories ({lengths})")

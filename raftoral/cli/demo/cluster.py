@@ -1,4 +1,4 @@
-"""The three node processes of the demo: started as a user would, killed as no user would."""
+"""Start, kill and stop the demo's three `raftoral start` processes."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from types import FrameType
 
-PATIENCE_SECONDS: Final = 60.0
-"""How long a demo waits for anything; a busy machine may need half a minute to start a node."""
-STOPPED_SECONDS_MAX: Final = 5.0
+TIMEOUT_SECONDS: Final = 60.0
+"""The timeout for every wait in a demo. A busy machine may need 30 seconds to start a node."""
+STOP_TIMEOUT_SECONDS: Final = 5.0
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class DemoFailed(RaftoralError):
-    """The demo cannot go on; the message says what is missing."""
+    """The demo cannot continue."""
 
     code = "demo_failed"
 
 
 @dataclass
 class NodeProcess:
-    """One `raftoral start`, its folder and its log."""
+    """A `raftoral start` process, with the folder that holds its data and log."""
 
     name: str
     folder: Path
@@ -54,16 +54,16 @@ class NodeProcess:
 
     @property
     def url(self) -> str:
-        """Where clients reach it."""
+        """The URL of the node's HTTP API."""
         return f"http://{self.http}"
 
     @property
     def pid(self) -> int:
-        """The process's id; 0 before it is started."""
+        """The process id, or 0 before the first start."""
         return self.process.pid if self.process is not None else 0
 
     def start(self) -> None:
-        """Start the process; a node that was here before finds its cluster in its folder."""
+        """Start the process. After a restart, the node rejoins its cluster from its data folder."""
         command = [
             *(sys.executable, "-m", "raftoral", "start", "--name", self.name),
             *("--data", str(self.folder / "data"), "--app", f"{self.app}:registry"),
@@ -73,8 +73,8 @@ class NodeProcess:
             command += ["--join", self.join]
         self.folder.mkdir(exist_ok=True)
         with (self.folder / "log").open("ab") as log:
-            # Its own session: a Ctrl-C on the terminal reaches the demo, which stops the nodes.
-            self.process = subprocess.Popen(  # noqa: S603 - this program itself
+            # Use a new session, so that Ctrl-C reaches only the demo, which then stops the nodes.
+            self.process = subprocess.Popen(  # noqa: S603 - runs this program
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -89,44 +89,46 @@ class NodeProcess:
         self.killed = False
 
     def wait_until_serving(self) -> None:
-        """Return once the node answers; `DemoFailed` with the end of its log if it does not."""
+        """Wait until the node serves requests. Raises `DemoFailed`, with the tail of its log, if it does not."""
         assert self.process is not None
-        end = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         with Client(self.url, patience=0) as client:
-            while not (number := _number(client)):
-                if self.process.poll() is not None or time.monotonic() > end:
-                    raise DemoFailed(f"node {self.name} does not serve:\n{self.end_of_log()}")
+            while not (number := _node_id(client)):
+                if self.process.poll() is not None or time.monotonic() > deadline:
+                    raise DemoFailed(f"node {self.name} did not start:\n{self.log_tail()}")
                 time.sleep(0.02)
             self.number = number
 
-    def end_of_log(self) -> str:
-        """Return the last lines that the node wrote."""
+    def log_tail(self) -> str:
+        """Return the last lines of the node's log."""
         try:
             lines = (self.folder / "log").read_text(errors="replace").splitlines()
         except OSError:
-            return "(it wrote nothing)"
-        return "\n".join(lines[-12:]) or "(it wrote nothing)"
+            return "(the log is empty)"
+        return "\n".join(lines[-12:]) or "(the log is empty)"
 
     def kill(self) -> None:
-        """End the process as a power cut would."""
+        """Kill the process with SIGKILL."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
         self.killed = True
 
 
-# Below those that systems give to outgoing connections, one of which could take a port before the
-# node that it is for; each process begins elsewhere, and far from those that were started with it.
+# Below the ephemeral port range, so that no outgoing connection can take a port before its node binds it. Each
+# process starts at a different offset, far from the offsets of processes with nearby ids.
 _PORTS: Final = range(20_000, 32_000)
 _untried: Final = islice(cycle(_PORTS), os.getpid() * 4_637 % len(_PORTS), None)
 
 
 def free_ports(count: int) -> list[int]:
-    """Return so many free loopback ports, different ones each time; or `DemoFailed`."""
-    found = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
-    if len(found) < count:
-        raise DemoFailed(f"no {count} ports of 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]} are free")
-    return found
+    """Return ``count`` free loopback ports, different on each call. Raises `DemoFailed` if there are too few."""
+    ports = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
+    if len(ports) < count:
+        raise DemoFailed(
+            f"cannot find {count} free ports on 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]}"
+        )
+    return ports
 
 
 def _is_free(port: int) -> bool:
@@ -140,7 +142,7 @@ def _is_free(port: int) -> bool:
 
 @contextlib.contextmanager
 def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProcess]]:
-    """Three nodes that are not started yet; none is left at the end, in any case."""
+    """Yield three nodes that have not been started. Any that are running on exit are stopped."""
     ports = free_ports(6)
     addresses = [f"127.0.0.1:{port}" for port in ports]
     nodes = [
@@ -156,7 +158,7 @@ def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProce
 
 
 def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
-    """Run a demo in a folder of its own; return its exit code. ``keep`` the folder, or remove it."""
+    """Run a demo in a temporary folder and return its exit code. The folder is removed unless ``keep``."""
     require_unix("the demo")
     folder = Path(tempfile.mkdtemp(prefix="raftoral-demo-"))
     previous = {number: signal.signal(number, _interrupt) for number in _SIGNALS}
@@ -172,56 +174,56 @@ def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
         for number, handler in previous.items():
             signal.signal(number, handler)
         if keep:
-            print(f"demo: the folder of the cluster is {folder}")
+            print(f"demo: the cluster's folder is {folder}")
         else:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> NoReturn:
-    # Once: a second signal must not cut the cleaning up short, or nodes would be left behind.
+def _interrupt(_node_id: int, _frame: FrameType | None) -> NoReturn:
+    # Ignore further signals: interrupting the cleanup would leave node processes running.
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
 
 
-def form(nodes: Sequence[NodeProcess]) -> None:
-    """Start the nodes; return once each sees three voters and a leader in every group."""
+def form_cluster(nodes: Sequence[NodeProcess]) -> None:
+    """Start the nodes, and wait until each reports three voters and a leader in every group."""
     nodes[0].start()
     nodes[0].wait_until_serving()
     for node in nodes[1:]:
         node.start()
     for node in nodes[1:]:
         node.wait_until_serving()
-    end = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     for node in nodes:
         with Client(node.url) as client:
-            while not _complete(client):
-                if time.monotonic() > end:
+            while not _is_formed(client):
+                if time.monotonic() > deadline:
                     raise DemoFailed(f"node {node.name} does not see three members in every group")
                 time.sleep(0.02)
 
 
-def _complete(client: Client) -> bool:
+def _is_formed(client: Client) -> bool:
     groups = client.status().groups
     return len(groups) > 1 and all(len(g.members) == 3 and g.leader for g in groups)
 
 
 def stop_all(nodes: list[NodeProcess]) -> None:
-    """Ask every process to stop, and kill what does not within a few seconds."""
+    """Send SIGTERM to every process, and kill any that is still running after `STOP_TIMEOUT_SECONDS`."""
     alive = [n.process for n in nodes if n.process is not None and n.process.poll() is None]
     for process in alive:
         process.send_signal(signal.SIGTERM)
-    end = time.monotonic() + STOPPED_SECONDS_MAX
+    deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
     for process in alive:
         try:
-            process.wait(max(0.0, end - time.monotonic()))
+            process.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
 
 
-def _number(client: Client) -> int:
-    """Return the number of a node that can serve requests, 0 if it cannot yet."""
+def _node_id(client: Client) -> int:
+    """Return the node's id, or 0 if it cannot serve requests yet."""
     try:
         view = client.status()
     except Unavailable:

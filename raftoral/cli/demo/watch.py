@@ -1,4 +1,4 @@
-"""What clients see of the runs while the demo goes on: one asking thread for each node."""
+"""Poll the runs during the demo as a client would, with one thread per node."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 
 SLOW_SECONDS: Final = 0.05
 FAST_SECONDS: Final = 0.01
-"""How often each node is asked around the kill, which is how exact the takeover is measured."""
+"""The poll interval around the kill, and therefore the precision of the takeover time."""
 
 
 @dataclass
 class Takeover:
-    """Measures how long after a kill a run goes on under a new owner.
+    """Measures the time from a kill until a run continues under a new owner.
 
-    The clock ends at the first answer that shows a run of the killed owner with a new owner and
-    more events than before. "Before" is what was seen *after* the kill, so a step that the killed
-    owner had settled, and that was not seen yet, is not taken for the new owner's. ``runs`` are
-    those that it was seen to own when it was killed; others of its runs may turn up after it.
+    The clock stops at the first response in which one of the victim's runs has a new owner and more events than
+    its baseline. The baseline is the event count observed *after* the kill. Otherwise a step that the victim had
+    settled, but that had not been observed yet, would be credited to the new owner. ``runs`` are the runs that
+    the victim was known to own when it was killed; later responses may reveal more.
     """
 
     victim: int
@@ -38,39 +38,41 @@ class Takeover:
     killed_at: float
     seconds: float | None = None
     first_run: str = ""
-    _before: dict[str, int] = field(default_factory=dict)
+    _baseline: dict[str, int] = field(default_factory=dict)
 
-    def see(self, view: RunView, now: float) -> None:
-        """Take one answer that arrived at ``now`` into account."""
+    def observe(self, view: RunView, now: float) -> None:
+        """Record a view that was received at ``now``."""
         if self.seconds is not None:
             return
-        before = self._before.get(view.id)
-        if view.owner == self.victim or (before is None and view.id in self.runs):
-            self._before[view.id] = max(view.events, before or 0)
-        elif before is not None and view.events > before:
+        baseline = self._baseline.get(view.id)
+        if view.owner == self.victim or (baseline is None and view.id in self.runs):
+            self._baseline[view.id] = max(view.events, baseline or 0)
+        elif baseline is not None and view.events > baseline:
             self.seconds = now - self.killed_at
             self.first_run = view.id
 
 
 class Watch:
-    """The furthest view of each run, and every result that any node has acknowledged."""
+    """Tracks the latest view of each run, and every result that any node has acknowledged."""
 
     def __init__(self, nodes: Sequence[NodeProcess], limit: int) -> None:
         self.takeover: Takeover | None = None
-        self.pause = SLOW_SECONDS
+        self.interval = SLOW_SECONDS
         self.acknowledged: dict[str, bytes] = {}
         self.contradictions: list[str] = []
         self._limit = limit
         self._seen: dict[str, RunView] = {}
         self._lock = threading.Lock()
-        self._end = threading.Event()
+        self._stop = threading.Event()
         self._threads = [
-            threading.Thread(target=self._ask, args=(node,), name=f"watch-{node.name}", daemon=True)
+            threading.Thread(
+                target=self._poll, args=(node,), name=f"watch-{node.name}", daemon=True
+            )
             for node in nodes
         ]
 
     def __enter__(self) -> Watch:
-        """Start asking."""
+        """Start polling."""
         for thread in self._threads:
             thread.start()
         return self
@@ -81,31 +83,31 @@ class Watch:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Stop asking."""
-        self._end.set()
+        """Stop polling."""
+        self._stop.set()
         for thread in self._threads:
             thread.join(2)
 
     def runs(self) -> list[RunView]:
-        """Return the furthest view of each run that any node has shown."""
+        """Return the latest view of each run, across all nodes."""
         with self._lock:
             return list(self._seen.values())
 
     def live(self, started: int) -> int:
-        """Return how many of so many started runs have not been seen to end."""
+        """Return how many of the ``started`` runs are not yet known to have finished."""
         with self._lock:
             return started - sum(view.ended for view in self._seen.values())
 
     def results(self) -> dict[str, bytes]:
-        """Return the JSON of each result that was shown to a client, by run."""
+        """Return each acknowledged result as JSON, keyed by run id."""
         with self._lock:
             return dict(self.acknowledged)
 
-    def see(self, view: RunView, now: float) -> None:
-        """Take one answer of any node into account."""
+    def observe(self, view: RunView, now: float) -> None:
+        """Record a view that any node returned at ``now``."""
         with self._lock:
             if self.takeover is not None:
-                self.takeover.see(view, now)
+                self.takeover.observe(view, now)
             seen = self._seen.get(view.id)
             if seen is None or (view.epoch, view.events) >= (seen.epoch, seen.events):
                 self._seen[view.id] = view
@@ -114,19 +116,19 @@ class Watch:
                 if self.acknowledged.setdefault(view.id, result) != result:
                     self.contradictions.append(view.id)
 
-    def _ask(self, node: NodeProcess) -> None:
+    def _poll(self, node: NodeProcess) -> None:
         with Client(node.url, timeout=5, patience=0) as client:
-            while not self._end.is_set():
-                begun = time.monotonic()
+            while not self._stop.is_set():
+                started = time.monotonic()
                 if not node.killed:
-                    self._ask_once(client)
-                self._end.wait(max(0.002, begun + self.pause - time.monotonic()))
+                    self._poll_once(client)
+                self._stop.wait(max(0.002, started + self.interval - time.monotonic()))
 
-    def _ask_once(self, client: Client) -> None:
+    def _poll_once(self, client: Client) -> None:
         try:
             views = client.list(limit=self._limit)
         except RaftoralError:
-            return  # between two leaders, or gone: the other nodes are asked too
+            return  # The node is down or has no leader; the other nodes are polled too.
         now = time.monotonic()
         for view in views:
-            self.see(view, now)
+            self.observe(view, now)

@@ -1,25 +1,25 @@
-// Asks before a change, and sends forms to the HTTP API as JSON.
+// Shows confirmation dialogs, and submits forms to the HTTP API as JSON.
 "use strict";
 
-function say(text) {
+function toast(text) {
   $("#said").textContent = text;
   $("#said").classList.add("on");
-  clearTimeout(say.timer);
-  say.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
+  clearTimeout(toast.timer);
+  toast.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
 }
 
-// Returns the text of the answer; throws its message.
+// Returns the response body as text. Throws an Error with the server's message if the request fails.
 async function call(url, body) {
-  const answer = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
-    .catch(() => { throw new Error("The node does not answer. It is safe to try again."); });
-  if (answer.ok) return answer.text();
-  throw new Error((await answer.json().catch(() => null))?.error?.message ?? `The answer was ${answer.status}.`);
+  const response = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
+    .catch(() => { throw new Error("The node is not responding. It is safe to try again."); });
+  if (response.ok) return response.text();
+  throw new Error((await response.json().catch(() => null))?.error?.message ?? `The request failed with status ${response.status}.`);
 }
 
 (() => {
   const dialog = $("#ask"), base = document.body.dataset.base;
 
-  // What a person types is sent as it is: JavaScript would round large and decimal numbers.
+  // JSON input that is sent verbatim, because JavaScript would round large and decimal numbers.
   class Raw {
     constructor(field) {
       this.text = field.value;
@@ -31,8 +31,8 @@ async function call(url, body) {
 
   function bodyOf(form) {
     const body = JSON.parse(form.dataset.body ?? "{}"), once = form.dataset.once;
-    // The mark stays with the form, so pressing twice is one request.
-    if (once) body[once] = form.mark ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
+    // The idempotency key is stored on the form, so a second click is deduplicated.
+    if (once) body[once] = form.requestId ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
     for (const field of $$("[data-name]", form).filter(one => one.value)) {
       const [name, ...inner] = field.dataset.name.split("."), value = "text" in field.dataset ? field.value : new Raw(field);
       if (inner.length) body[name][inner.join(".")] = value;
@@ -41,12 +41,12 @@ async function call(url, body) {
     return json(body);
   }
 
-  async function each(form) {
+  async function sendToEach(form) {
     form.runs ??= JSON.parse(await call(form.action)).runs;
     const refused = [];
     for (const [done, run] of form.runs.entries()) {
       if (!dialog.open) return `Stopped after ${done} of ${form.runs.length} runs.`;
-      say(`${done} of ${form.runs.length} runs`);
+      toast(`${done} of ${form.runs.length} runs`);
       await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ generation: run.generation }))
         .catch(error => refused.push(`${run.id}: ${error.message}`));
     }
@@ -54,11 +54,11 @@ async function call(url, body) {
     return `Done for ${form.runs.length} of ${form.runs.length}.`;
   }
 
-  async function one(form) {
-    const text = await call(form.action, bodyOf(form)), answer = JSON.parse(text);
-    if (answer.answered === false) throw new Error("The run has not answered yet. Press again to go on waiting.");
-    if (answer.id) location = `${base}/runs/${encodeURIComponent(answer.id)}`;
-    return answer.answered ? `The run answered ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
+  async function sendOnce(form) {
+    const text = await call(form.action, bodyOf(form)), result = JSON.parse(text);
+    if (result.answered === false) throw new Error("The run has not responded yet. Submit again to keep waiting.");
+    if (result.id) location = `${base}/runs/${encodeURIComponent(result.id)}`;
+    return result.answered ? `The run responded with ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
   }
 
   async function send(form) {
@@ -67,8 +67,8 @@ async function call(url, body) {
       await call(form.action, bodyOf(form));
       return location.reload();
     }
-    say(await (form.dataset.each ? each(form) : one(form)));
-    form.inert = true; // Its mark is used, so other values would not arrive.
+    toast(await (form.dataset.each ? sendToEach(form) : sendOnce(form)));
+    form.inert = true; // Its idempotency key is used up, so a resubmission with other values would be ignored.
     dialog.close();
     await live.refresh(true);
   }
@@ -94,6 +94,6 @@ async function call(url, body) {
     dialog.showModal();
   });
 
-  // A link from another site comes without the cookie. A reload by this page has it.
+  // Browsers omit the SameSite cookie when following a link from another site, but send it on a reload.
   if ($("#sign-in") && performance.getEntriesByType("navigation")[0].type === "navigate") location.reload();
 })();

@@ -1,4 +1,4 @@
-// Keeps a page up to date. The node sends HTML; elements with `data-live` are replaced by their id.
+// Keeps a page up to date. The node streams HTML, and each `data-live` element is replaced by the one with its id.
 "use strict";
 const $ = (query, at = document) => at.querySelector(query);
 const $$ = (query, at = document) => [...at.querySelectorAll(query)];
@@ -16,8 +16,8 @@ const live = (() => {
     return url;
   }
 
-  // Nothing moves under a hand: not what is pointed at, selected, open or being filled in.
-  function isHeld(old, fresh) {
+  // Defer the update of an element that is hovered, selected, expanded or being edited.
+  function isInUse(old, fresh) {
     const links = one => $$("a", one).map(link => link.getAttribute("href")).join();
     const shifts = "shifts" in old.dataset && links(old) !== links(fresh);
     if (shifts && $("main :is(a, button):is(:hover, :focus-visible)")) return true;
@@ -32,7 +32,7 @@ const live = (() => {
     for (const old of $$("[data-live]")) {
       const fresh = newest.getElementById(old.id);
       if (old.tagName === "TR") old.classList.toggle("gone", !fresh);
-      if (!fresh || known.get(old.id) === fresh.outerHTML || (!force && isHeld(old, fresh))) continue;
+      if (!fresh || known.get(old.id) === fresh.outerHTML || (!force && isInUse(old, fresh))) continue;
       known.set(old.id, fresh.outerHTML);
       const copy = fresh.cloneNode(true), focus = [old, ...$$(FOCUSABLE, old)].indexOf(document.activeElement);
       old.replaceWith(copy);
@@ -43,7 +43,7 @@ const live = (() => {
     if (address().href !== before) listen();
   }
 
-  function take(text, force) {
+  function applyPage(text, force) {
     clearTimeout(warning);
     warning = undefined;
     $("#offline").hidden = true;
@@ -52,9 +52,9 @@ const live = (() => {
   }
 
   async function refresh(force) {
-    const answer = await fetch(address(), { headers: force ? { "x-raftoral-fresh": "1" } : {} }).catch(() => null);
-    if (answer?.status === 401) location.reload();
-    if (answer?.ok) take(await answer.text(), force);
+    const response = await fetch(address(), { headers: force ? { "x-raftoral-fresh": "1" } : {} }).catch(() => null);
+    if (response?.status === 401) location.reload();
+    if (response?.ok) applyPage(await response.text(), force);
   }
 
   function listen() {
@@ -62,7 +62,7 @@ const live = (() => {
     clearTimeout(timer);
     if (document.hidden) return;
     stream = new EventSource(address());
-    stream.addEventListener("page", event => take(JSON.parse(event.data)));
+    stream.addEventListener("page", event => applyPage(JSON.parse(event.data)));
     stream.onerror = () => {
       const isRefused = stream.readyState === EventSource.CLOSED;
       stream.close();
@@ -74,7 +74,7 @@ const live = (() => {
 
   if (document.body.dataset.page !== "problem") {
     document.addEventListener("visibilitychange", listen);
-    setInterval(show, 1000); // What was held may be free now.
+    setInterval(show, 1000); // Apply deferred updates.
     listen();
   }
   return { refresh };

@@ -1,5 +1,5 @@
-// The picture with runs on it, and the slider that moves picture, steps, values and source.
-// All words come from the node, and are only ever set as text.
+// Overlays runs on the workflow diagram, and syncs the diagram, steps, values and source with the event slider.
+// Strings from the node are always inserted as text, never as HTML.
 "use strict";
 (() => {
   const pane = $("#picture");
@@ -7,13 +7,13 @@
 
   function make(tag, attributes = {}, ...children) {
     const isShape = ["svg", "g", "rect", "circle", "text"].includes(tag);
-    const made = isShape ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
-    Object.entries(attributes).forEach(([name, value]) => made.setAttribute(name, value));
-    made.append(...children);
-    return made;
+    const element = isShape ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+    Object.entries(attributes).forEach(([name, value]) => element.setAttribute(name, value));
+    element.append(...children);
+    return element;
   }
 
-  // ---------------------------------------------------------------- the picture
+  // ---------------------------------------------------------------- the diagram
   const svg = $("svg", pane) ?? make("svg"), width = svg.viewBox.baseVal?.width ?? 0;
   Object.assign(svg.style, { minWidth: `${width * 0.72}px`, maxWidth: `${width * 1.1}px`, margin: "auto" });
   const shapes = $$(".n", svg).map(element => ({
@@ -69,7 +69,7 @@
     const steps = shapes.filter(one => one.is("step")), nameOf = shape => shape.element.lastElementChild.textContent.split(" ")[0];
     const sum = (key, value) => $$("#stands tr").reduce((all, row) => all + (row.dataset[key] === value ? +row.dataset.runs : 0), 0);
     for (const shape of steps) {
-      // A failed run knows only the name of its activity, which may stand in two places.
+      // A failure records only the activity's name, which is ambiguous if several steps call that activity.
       const isUnique = nameOf(shape) && steps.filter(one => nameOf(one) === nameOf(shape)).length === 1;
       const runs = sum("line", `${parseInt(shape.place)}`), failed = isUnique && sum("failed", nameOf(shape));
       shape.element.classList.toggle("here", runs > 0);
@@ -82,9 +82,9 @@
   }
 
   // ---------------------------------------------------------------- the slider
-  const WINDOW = 50, REST_MS = 60;
+  const WINDOW = 50, DEBOUNCE_MS = 60;
   const slider = $("#at"), url = $("#replay").dataset.stops;
-  let windows = new Map(), replay, resting, playing;
+  let windows = new Map(), replay, debounceTimer, playing;
 
   function showValues(stop) {
     $("#values").replaceChildren(...stop.branches.flatMap((branch, n) => [
@@ -116,29 +116,29 @@
   }
 
   async function load(first) {
-    const mine = windows;
-    if (!mine.has(first)) mine.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
+    const cache = windows;
+    if (!cache.has(first)) cache.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
     try {
-      const found = await mine.get(first), stop = found.stops.find(one => one.position === +slider.value);
-      if (mine !== windows || !stop) return; // The slider or the run has moved on.
+      const found = await cache.get(first), stop = found.stops.find(one => one.position === +slider.value);
+      if (cache !== windows || !stop) return; // Stale response: the slider or the run has changed.
       replay = found;
       show(stop);
     } catch (error) {
-      mine.delete(first);
-      say(error.message);
+      cache.delete(first);
+      toast(error.message);
     }
   }
 
-  // A window is fetched once the slider rests, so that dragging over 10,000 events asks for little.
-  function go(at, restMs = 0) {
+  // Debounce fetching windows of events, so that dragging across 10,000 events sends few requests.
+  function go(at, delayMs = 0) {
     slider.value = at;
-    const first = slider.value - (slider.value - 1) % WINDOW, isHere = windows.has(first);
-    if (isHere) load(first);
-    clearTimeout(resting);
-    resting = setTimeout(() => {
+    const first = slider.value - (slider.value - 1) % WINDOW, isCached = windows.has(first);
+    if (isCached) load(first);
+    clearTimeout(debounceTimer);
+    debounceTimer = setTimeout(() => {
       history.replaceState(null, "", slider.value === slider.max ? location.pathname : `?at=${slider.value}`);
-      if (!isHere) load(first);
-    }, restMs);
+      if (!isCached) load(first);
+    }, delayMs);
   }
 
   const nextFailure = () => replay.failures[replay.failures.indexOf(+slider.value) + 1] ?? replay.failures[0];
@@ -149,7 +149,7 @@
     if (on) playing = setInterval(() => slider.value === slider.max ? play(false) : go(+slider.value + 1), 700);
   }
 
-  slider.oninput = () => go(slider.value, REST_MS);
+  slider.oninput = () => go(slider.value, DEBOUNCE_MS);
   $("#play").onclick = () => play($("#play").ariaPressed !== "true");
   $("#failure").onclick = () => go(nextFailure());
   $$("[data-go]").forEach(button => { button.onclick = () => go(+slider.value + +button.dataset.go); });
@@ -162,12 +162,12 @@
       call(`${url}?first=${slider.value}&whole=1`).then(text => {
         const [stop] = JSON.parse(text).stops;
         if (stop.position === +slider.value) showValues({ ...stop, whole: true });
-      }, error => say(error.message));
+      }, error => toast(error.message));
     }
   });
   addEventListener("keydown", event => {
     const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-    if (by && !event.altKey && !event.target.closest("input, select, dialog, [role=group]")) go(+slider.value + by, REST_MS);
+    if (by && !event.altKey && !event.target.closest("input, select, dialog, [role=group]")) go(+slider.value + by, DEBOUNCE_MS);
   });
   document.addEventListener("live:steps", () => {
     const follows = slider.value === slider.max;
