@@ -1,5 +1,5 @@
-"""The `.rwf` language: text to checked IR, and IR to a generator of effects.
+"""The `.rwf` language: compiles source to checked IR, and runs the IR as a generator of effects.
 
-The stages: `source`, `grammar`, `parse` (with `teaching`), `imports`, `definitions`, `check`,
-`ir` (read again by `verify`), `evaluate`; `compile` runs them. The only lark of the library is in here.
+The stages are `source`, `grammar`, `parse` (with `recovery`), `imports`, `definitions`, `check`, `ir` (validated
+by `verify` when it is loaded) and `evaluate`. `compile` ties them together. No other package imports lark.
 """

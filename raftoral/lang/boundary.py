@@ -1,9 +1,10 @@
-"""Values that enter a run from outside, checked against the types that its program declares.
+"""Validates values that enter a run from outside against the types that its program declares.
 
-Inputs and signals come from JSON or from Python, results from activities. Exact kinds may come as
-texts (``"9.99EUR"``, ``"1h30m"``, an ISO time, ``"0.60"``). What comes out is what a history stores.
-Inputs and signals must fit exactly; a result may have fields that the record does not declare. A case
-of an enum is its name, or ``[name, {field: value}]`` if it has fields.
+Inputs and signals come from JSON or from Python, results from activities. Types that JSON lacks may be passed as
+strings (``"9.99EUR"``, ``"1h30m"``, an ISO time, ``"0.60"``). The output is the form that a history stores.
+
+Inputs and signals must match exactly; a result may have fields that the record does not declare. An enum case is
+its name, or ``[name, {field: value}]`` if it has fields.
 """
 
 from __future__ import annotations
@@ -49,14 +50,14 @@ _NUMBER = re.compile(r"-?[0-9]{1,40}(?:\.[0-9]{1,40})?\Z")
 
 
 class Misfit(Exception):
-    """A value does not fit; the text names the place and what was expected."""
+    """A value does not match its type. The message names its path and what was expected."""
 
 
 def decode_input(unit: Unit, given: object) -> dict[str, Value]:
-    """Return the stored input of a run: every declared name, defaults filled in.
+    """Validate the input of a run and return it in stored form, with defaults filled in.
 
-    ``given`` is a map of names, a list of values in the order of the declaration, or None for
-    nothing. `InvalidInput` names the place, such as ``input.items[2].price``.
+    ``given`` is a map by name, a list in declaration order, or None for no arguments. Raises `InvalidInput` with
+    the path of the bad value, such as ``input.items[2].price``.
     """
     try:
         return _decoder(unit, strict=True).fields(
@@ -67,9 +68,9 @@ def decode_input(unit: Unit, given: object) -> dict[str, Value]:
 
 
 def decode_mail(unit: Unit, noun: str, name: str, given: object) -> dict[str, Value]:
-    """Return the stored payload of a ``signal`` or an ``update``.
+    """Validate the payload of a signal or an update (``noun`` says which) and return it in stored form.
 
-    `InvalidInput` for a name that the workflow does not declare, or a payload that does not fit.
+    Raises `InvalidInput` if the workflow does not declare ``name``, or if the payload does not match.
     """
     known = {one[0]: one[1] for one in (unit.signals if noun == "signal" else unit.updates)}
     if name not in known:
@@ -84,21 +85,21 @@ def decode_mail(unit: Unit, noun: str, name: str, given: object) -> dict[str, Va
 
 
 class Payload:
-    """What comes under a declared name, as a type that `raftoral.convert.from_plain` takes."""
+    """The payload type of a declared signal or update, in a form that `raftoral.convert.from_plain` accepts."""
 
     def __init__(self, unit: Unit, noun: str, name: str) -> None:
         self.model_validate = partial(decode_mail, unit, noun, name)
 
 
 def unknown_mail(noun: str, name: str, workflow: str, known: Iterable[str]) -> InvalidInput:
-    """Return the refusal of a signal or an update that a workflow does not take."""
+    """Return the error for a signal or an update that the workflow does not declare."""
     near = nearest(name, known)
     hint = f"did you mean {near}?" if near else f"it takes {', '.join(known) or 'none'}"
     return InvalidInput(f"workflow {workflow} takes no {noun} {name}; {hint}")
 
 
 def decode_result(unit: Unit, activity: str, given: object) -> Value:
-    """Return an activity's result as it is stored; `WorkflowFailed` ``BadResult`` if it misfits."""
+    """Return an activity's result in stored form. Raises `WorkflowFailed` (``BadResult``) on a type mismatch."""
     for name, _, kind, _, _ in unit.activities:
         if name == activity:
             try:
@@ -113,7 +114,7 @@ def _decoder(unit: Unit, *, strict: bool) -> Decoder:
 
 
 def _named(fields: Node, given: object, where: str) -> Mapping[str, object]:
-    """Return the given values by name."""
+    """Normalize arguments passed as a map, a list or None to a map by name."""
     if given is None:
         return {}
     if isinstance(given, Mapping):
@@ -129,7 +130,7 @@ def _named(fields: Node, given: object, where: str) -> Mapping[str, object]:
 
 
 class Decoder:
-    """Checks and converts values by types of the IR; ``strict`` refuses fields that none declares."""
+    """Validates and converts values according to IR types. With ``strict``, undeclared fields are rejected."""
 
     def __init__(self, records: dict[str, Node], enums: dict[str, Node], *, strict: bool) -> None:
         self.records = records
@@ -137,7 +138,7 @@ class Decoder:
         self.strict = strict
 
     def fields(self, given: Mapping[Any, object], fields: Node, where: str) -> dict[str, Value]:
-        """Return named values; each is there, is optional, or has a default."""
+        """Decode named fields. Each must be present, be optional, or have a default."""
         found: dict[str, Value] = {}
         for name, kind, default in fields:
             if name in given:
@@ -157,7 +158,7 @@ class Decoder:
         return found
 
     def value(self, given: object, kind: Node, where: str) -> Value:
-        """Return one value as the type ``kind``; `Misfit` says what was expected."""
+        """Decode a value of the type ``kind``. Raises `Misfit` if it does not match."""
         if where.count(".") + where.count("[") > DEPTH_MAX:
             raise Misfit(f"{where[:80]}... is nested too deeply")
         match kind:
@@ -189,7 +190,7 @@ class Decoder:
                 raise AssertionError(f"decode admits no type {kind!r}")
 
     def case(self, given: object, kind: Node, cases: dict[str, Node], where: str) -> Value:
-        """Return a case of an enum: its name, or a list of its name and its fields."""
+        """Decode an enum case: its name, or a list of its name and its fields."""
         name, values = given, None
         if isinstance(given, (list, tuple)) and len(given) == 2:
             name, values = given
@@ -203,7 +204,7 @@ class Decoder:
         return [name, dict(self.fields(values or {}, fields, f"{where}.{name}"))]
 
     def mapping(self, given: object, kind: Node, where: str) -> Mapping[str, object]:
-        """Return a map whose keys are texts, and not too many."""
+        """Check that ``given`` is a map with string keys and within the size limit, and return it."""
         if not isinstance(given, Mapping):
             raise _expected(where, kind, given)
         for key in given:
@@ -213,7 +214,7 @@ class Decoder:
         return given
 
     def json(self, given: object, where: str) -> Value:
-        """Return a value of any storable kind as it is."""
+        """Decode a value of type `json`, which may be anything that can be stored."""
         if where.count(".") + where.count("[") > DEPTH_MAX:
             raise Misfit(f"{where[:80]}... is nested too deeply")
         if isinstance(given, (list, tuple)):
@@ -237,7 +238,7 @@ def _few(given: Any, where: str) -> None:
         raise Misfit(f"{where} has {len(given):,} items; at most {ITEMS_MAX:,} can be stored")
 
 
-# ------------------------------------------------------------------ simple kinds
+# ------------------------------------------------------------------ scalar types
 def _expected(where: str, kind: Node, given: object, more: str = "") -> Misfit:
     return Misfit(f"{where}: expected {show(kind)}{more}, not {_shown(given)}")
 
@@ -303,7 +304,7 @@ def _decimal(given: object, kind: Node, where: str) -> Value:
     elif isinstance(given, (Decimal, int)):
         text = str(given) if not isinstance(given, int) or abs(given) < 10**40 else None
     elif isinstance(given, float):
-        text = repr(given)  # the shortest text that means this float, equal on every node
+        text = repr(given)  # the shortest string that round-trips, the same on every node
     elif isinstance(given, str) and _NUMBER.match(given):
         text = given
     if text is not None:
@@ -345,7 +346,7 @@ def _timestamp(given: object, kind: Node, where: str) -> Value:
     if isinstance(given, datetime):
         moment = given
     elif isinstance(given, str) and (found := _MOMENT.match(given)):
-        # Not `fromisoformat`, which takes more in some versions of Python than in others.
+        # Avoid `fromisoformat`: the formats that it accepts differ between Python versions.
         year, month, day, hour, minute, second, fraction, zone = found.groups()
         parts = [int(part or 0) for part in (year, month, day, hour, minute, second)]
         micros = int((fraction or "").ljust(6, "0")[:6])
@@ -396,7 +397,7 @@ _JSON: Final[tuple[tuple[str, type], ...]] = (
 
 
 def show(kind: Node) -> str:
-    """Return a type of the IR as it is written in the language."""
+    """Format an IR type in `.rwf` syntax."""
     match kind:
         case ["optional", inner]:
             return f"{show(inner)}?"

@@ -1,4 +1,4 @@
-"""The ways that a run can go at each statement of a workflow: what branch coverage counts."""
+"""Enumerates the statements and branches of a workflow, for coverage reports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _DECLARATIONS: Final = (ast.SignalDef, ast.QueryDef, ast.UpdateDef)
 
 
 def statements(block: ast.Block) -> list[ast.Stmt]:
-    """Return the statements of a body in the order of the text, as the side table numbers them."""
+    """Return all statements of a body in source order, which is how the IR's side table numbers them."""
     found: list[ast.Stmt] = []
     todo: list[Any] = [block]
     while todo:
@@ -28,9 +28,9 @@ def statements(block: ast.Block) -> list[ast.Stmt]:
 
 
 def ways(node: ast.Stmt) -> Iterator[tuple[str, int]]:
-    """Yield the ways from a statement: the word of each, and where it begins in the text.
+    """Yield the label and the source offset of each branch that a run can take at a statement.
 
-    What is not written, such as the way past an `if` without `else`, begins with the statement.
+    An implicit branch, such as the missing `else` of an `if`, has the offset of the statement.
     """
     start = node.span.start
     match node:

@@ -1,7 +1,7 @@
-"""The types of the built-in functions: which primitive a call means, and what it gives.
+"""Typing rules of the built-in functions.
 
-Each rule takes the types of the arguments and answers with the primitive, its result and the
-constants that are added to the arguments, or raises `Misfit` with a sentence for people.
+A rule takes the argument types and returns the primitive to call, its result type and any constants to append to
+the arguments. If the arguments are invalid, it raises `Misfit` with the message of the diagnostic.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ if TYPE_CHECKING:
 
 
 class Misfit(Exception):
-    """The arguments do not fit; the text says what would."""
+    """The argument types are invalid for a built-in. The message says what is expected."""
 
 
 @node
 class Meaning:
-    """The primitive that a call means, its result, and constants behind the arguments.
+    """A resolved call of a built-in: its primitive, its result type and the constants to append to its arguments.
 
-    ``gathered`` arguments become one list.
+    If ``gathered`` is set, the arguments are packed into one list.
     """
 
     primitive: str
@@ -282,6 +282,6 @@ BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "encode_json": (1, 1, _stored("encode_json", "json")),
     "date_part": (2, 2, _plain("date_part", "date_part", (TIMESTAMP, STRING), INT)),
 }
-"""Name to least and most arguments and the rule; `sort` has named arguments and its own rule."""
+"""Name -> (fewest arguments, most arguments, rule). `sort` has named arguments and is checked separately."""
 
 NAMES: Final = frozenset({*BUILTINS, "sort"})

@@ -1,7 +1,7 @@
-"""The door of the language: source to stored units, and stored units to runs.
+"""Entry point of the language: compiles source to stored units, and starts runs from those units.
 
-`compile_source` runs all stages and never raises for a mistake of the user. Everything else works
-from the stored IR alone, without the source and without lark.
+`compile_source` runs all stages. It reports errors in the source as diagnostics and never raises for them. The
+other functions need only the stored IR, not the source or lark.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ __all__ = [
 ]
 
 Load: TypeAlias = "Callable[[str], Source | None]"
-"""Gives an imported file by its path, seen from the folder of the first file; None if there is none."""
+"""Loads an imported file by its path relative to the main file's directory. Returns None if it is missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkflowUnit:
-    """One compiled workflow: what the registry stores, and what a node must know to run it.
+    """A compiled workflow: what the registry stores, and what a node needs to run it.
 
-    ``source`` is the text of the file and of all that it imports (`imports`), as the author wrote it.
-    ``text_hash`` is the sha256 of its canonical layout (`format`), ``meaning_hash`` that of the IR without lines, docs and the
-    names of local variables. ``search`` names the checkpoints whose values runs are listed by;
+    ``source`` is the text of the file and all its imports (see `imports`), as the author wrote it. ``text_hash``
+    is the SHA-256 of its canonical layout (see `format`). ``meaning_hash`` is the SHA-256 of the IR without line
+    numbers, docs and local variable names. ``search`` names the checkpoints by which runs can be filtered.
     ``children`` are the workflows and versions that it starts.
     """
 
@@ -76,10 +76,9 @@ class WorkflowUnit:
 
 @dataclass(frozen=True, slots=True)
 class Compiled:
-    """What a source became: its units and tests, and everything there is to say about it.
+    """The result of compiling a source: its units, tests and diagnostics.
 
-    ``source`` is the text that the spans of the diagnostics count in. No unit is there while any
-    diagnostic is an error.
+    The spans of the diagnostics refer to ``source``. ``units`` is empty if any diagnostic is an error.
     """
 
     source: Source
@@ -89,16 +88,16 @@ class Compiled:
 
     @property
     def has_errors(self) -> bool:
-        """Return whether anything must be corrected first."""
+        """Whether any diagnostic is an error."""
         return any(one.severity == "error" for one in self.diagnostics)
 
 
 def compile_source(source: Source, load: Load | None = None) -> Compiled:
-    """Return the units and diagnostics of a source; equal texts give equal bytes everywhere.
+    """Compile a source to units and diagnostics. The same text compiles to the same bytes on every node.
 
-    ``load`` reads the files that it imports; those that follow in the text itself come first.
+    ``load`` reads imported files. Files that are bundled in the text itself take precedence.
     """
-    # Late: a node runs stored programs, and loading the parser would be a tenth of its start.
+    # Imported lazily: nodes run stored IR, and loading the parser would take a tenth of their startup time.
     from raftoral.lang.read import read
 
     given, files = imports.split(source.clean())
@@ -151,29 +150,29 @@ def _names(shapes: Node) -> tuple[str, ...]:
     return tuple(one[0] for one in shapes)
 
 
-# ------------------------------------------------------------------ from the stored IR alone
+# ------------------------------------------------------------------ functions of the stored IR
 def activities(ir: bytes) -> tuple[str, ...]:
     """Return the names of the activities that a node needs to own runs of the program."""
     return _names(load(ir).unit.activities)
 
 
 def children(ir: bytes) -> tuple[tuple[str, int], ...]:
-    """Return the workflows, with their versions, that the program starts."""
+    """Return the name and version of each workflow that the program starts."""
     return tuple((name, version) for name, version, _, _ in load(ir).unit.children)
 
 
 def input_names(ir: bytes) -> tuple[str, ...]:
-    """Return the names of the inputs, in their order."""
+    """Return the names of the inputs in declaration order."""
     return _names(load(ir).unit.inputs)
 
 
 def interface(ir: bytes) -> WorkflowUnit:
-    """Return what the program says about itself; ``source`` and ``text_hash`` are empty."""
+    """Return the program's metadata, with empty ``source`` and ``text_hash``."""
     return _described(load(ir).unit, ir, "", "")
 
 
 def queries(ir: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
-    """Return the queries: pure functions of a run's committed cells, by path."""
+    """Return the queries by name. Each is a pure function of a run's committed checkpoints, keyed by path."""
     return queries_of(ir)
 
 
@@ -188,5 +187,5 @@ def decode_mail(ir: bytes, noun: str, name: str, given: object) -> dict[str, Val
 
 
 def decode_result(ir: bytes, activity: str, given: object) -> Value:
-    """Return an activity's result as it is stored; see `boundary.decode_result`."""
+    """Return an activity's result in stored form; see `boundary.decode_result`."""
     return boundary.decode_result(load(ir).unit, activity, given)

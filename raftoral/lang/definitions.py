@@ -1,8 +1,8 @@
-"""What a file defines and what it imports, with types resolved, doubles and cycles reported.
+"""Collects the definitions of a file, resolves their types, and reports duplicates and cycles.
 
-A program is closed over its imports and knows each record, enum and error by its plain name, which
-is also how histories and activities know an error. So two files of one program may not define the
-same name, and under which name a file was imported means nothing.
+Histories and activities identify an error by its unqualified name, and a program does the same for all records,
+enums and errors. Two files of one program therefore cannot define the same name, and the alias of an import does
+not affect the compiled program.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ ERRORS: Final = frozenset(
         "LoopLimit", "OutOfRange", "Overflow", "Timeout", "TooLarge", "Unavailable",
     }
 )  # fmt: skip
-"""Errors that need no definition: what the engine and the built-ins fail with."""
+"""Built-in errors, raised by the engine and the built-in functions. They need no definition."""
 
 TYPE_DEPTH_MAX: Final = 16
 DOTTED_MAX: Final = 200
@@ -57,7 +57,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A field of a record or error, or a parameter; ``home`` reads its default."""
+    """A parameter, or a field of a record or error. Its default is evaluated in the file ``home``."""
 
     name: Ident
     type: Type
@@ -66,13 +66,13 @@ class Field:
 
     @property
     def required(self) -> bool:
-        """Return whether it must be given."""
+        """Whether a caller must pass it."""
         return self.default is None and not isinstance(self.type, OptionalType)
 
 
 @node
 class Shape:
-    """A record, an error, the payload of a signal: named fields."""
+    """The named fields of a record, an error, an enum case or a signal's payload."""
 
     name: Ident
     fields: dict[str, Field]
@@ -80,7 +80,7 @@ class Shape:
 
 @node
 class Enum:
-    """An enum: the fields of each of its cases."""
+    """An enum, with the fields of each case."""
 
     name: Ident
     cases: dict[str, Shape]
@@ -88,7 +88,7 @@ class Enum:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """The contract of an activity."""
+    """The declared signature of an activity."""
 
     name: Ident
     params: dict[str, Field]
@@ -109,13 +109,13 @@ class Function:
 
     @property
     def key(self) -> tuple[str, str]:
-        """What distinguishes it from all other functions of the program: its file and its name."""
+        """The file and name of the function, which are unique in the program."""
         return self.home.path, self.name.text
 
 
 @node
 class Child:
-    """A workflow as its callers see it."""
+    """The signature of a workflow that can be called as a child."""
 
     name: Ident
     version: int
@@ -125,28 +125,28 @@ class Child:
 
 @dataclass(slots=True)
 class Known:
-    """The types of a whole program, by their plain names; shared by all its files."""
+    """The types of a program by unqualified name, and other state that all its files share."""
 
     records: dict[str, Shape] = field(default_factory=dict)
     enums: dict[str, Enum] = field(default_factory=dict)
     errors: dict[str, Shape] = field(default_factory=dict)
     homes: dict[str, str] = field(default_factory=dict)
     copied: int = 0
-    """How much of constants was copied to where it is used; see `check.constants`."""
+    """Total size of the constants inlined so far; see `check.constants`."""
     narrows_variables: bool = True
-    """Whether a test for none is remembered for a `var` and a checkpoint; see `raftoral.lang.deprecated`."""
+    """Whether a none check narrows the type of a `var` or checkpoint; see `raftoral.lang.deprecated`."""
 
 
 @node
 class Mention:
-    """A name that was looked up ``among`` fields, cases or the like. Only types say among which."""
+    """A name and the fields or cases ``among`` which it was looked up. Only the type checker can determine those."""
 
     name: Ident
     among: Mapping[str, Any]
 
 
 class Definitions:
-    """What one file defines. ``imports`` are the definitions of the files it imports, by name."""
+    """The definitions of one file. ``imports`` maps each import alias to the definitions of that file."""
 
     def __init__(
         self,
@@ -177,16 +177,16 @@ class Definitions:
         self.tests: list[ast.TestDef] = []
         self._type_names = _type_names(file, self.known)
         self.used: set[str] = set()
-        """The names of imports that were asked for something."""
+        """The import aliases that the file uses."""
         self.mentions: list[Mention] = []
         self.scopes: list[Scope] = []
-        """Both are for editors."""
+        """`mentions` and `scopes` are recorded for editor features."""
         self._seen: dict[str, Ident] = {}
         for item in file.items:
             self._add(item)
         self._check_cycles()
 
-    # -------------------------------------------------------------- one definition after the other
+    # -------------------------------------------------------------- adding definitions
     def _add(self, item: ast.Item) -> None:
         match item:
             case ast.Import(_, _, _, name):
@@ -265,7 +265,7 @@ class Definitions:
             self.diagnostics.error("RWF0404", message, name.span)
 
     def _new_type(self, name: Ident) -> bool:
-        """Return whether a name is free in the whole program, and take it; report it otherwise."""
+        """Reserve a type name in the whole program. If it is taken, report an error and return False."""
         home = self.known.homes.get(name.text)
         if home is not None and home != self.path:
             self.diagnostics.error(
@@ -280,7 +280,7 @@ class Definitions:
         return self._new(name, name.text)
 
     def _new(self, name: Ident, key: str) -> bool:
-        """Return whether ``key`` is free, and take it; report it otherwise."""
+        """Reserve ``key`` in this file. If it is taken, report an error and return False."""
         before = self._seen.get(key)
         built_in = key in ERRORS
         if before is None and not built_in:
@@ -294,7 +294,7 @@ class Definitions:
         return False
 
     def fields(self, params: Iterable[ast.Param], *, silent: bool = False) -> dict[str, Field]:
-        """Return resolved fields by name, in their order."""
+        """Resolve the types of fields and return the fields by name, in declaration order."""
         found: dict[str, Field] = {}
         for param in params:
             name = param.name
@@ -308,11 +308,11 @@ class Definitions:
         return found
 
     def error_fields(self, params: Iterable[ast.Param]) -> dict[str, Field]:
-        """Return the fields of an error; its name, message and attempts are there anyway."""
+        """Resolve the fields of an error, and report any that clash with `name`, `message` or `attempts`."""
         found = self.fields(params)
         for name in ("name", "attempts", "message"):
             if name in found:
-                # A message is given like a field anyway. The others stay, so that their uses are right.
+                # `message` can be passed like a field anyway. Keep the others, so that their uses still check.
                 field_ = found.pop(name) if name == "message" else found[name]
                 way = "leave it out" if name == "message" else "give this field another name"
                 self.diagnostics.error(
@@ -320,11 +320,11 @@ class Definitions:
                 )
         return found
 
-    # -------------------------------------------------------------- looking up
+    # -------------------------------------------------------------- lookup
     def find(self, table: str, name: str) -> Any:
-        """Return what a name means, here or behind the name of an import; None if nothing.
+        """Look up a plain name in this file, or ``alias.name`` in an import. Returns None if it is undefined.
 
-        ``table`` is the attribute that holds definitions of the kind.
+        ``table`` names the attribute to search, such as ``"records"``.
         """
         own = getattr(self, table).get(name)
         if own is not None:
@@ -337,19 +337,19 @@ class Definitions:
         return getattr(other, table).get(rest)
 
     def mention(self, name: Ident, among: Mapping[str, T]) -> T | None:
-        """Return what a name stands for, and note where it was looked up."""
+        """Look up a name in ``among``, and record the lookup for editor features."""
         self.mentions.append(Mention(name, among))
         return among.get(name.text)
 
     def names(self, table: str) -> list[str]:
-        """Return all names that `find` knows."""
+        """Return all names that `find` can resolve in ``table``."""
         found = list(getattr(self, table))
         for alias, other in self.imports.items():
             found += [f"{alias}.{name}" for name in getattr(other, table)]
         return found
 
     def error_name(self, name: Ident) -> str | None:
-        """Return the plain name of an error; None after a report."""
+        """Return the unqualified name of an error, or report that it is undefined and return None."""
         if name.text in ERRORS:
             return name.text
         shape = self.find("errors", name.text)
@@ -361,12 +361,12 @@ class Definitions:
         return None
 
     def error_names(self, names: Iterable[Ident]) -> list[str]:
-        """Return the plain names of errors; those that are not defined are reported."""
+        """Return the unqualified names of errors. Undefined names are reported and omitted."""
         return [plain for name in names if (plain := self.error_name(name)) is not None]
 
     # -------------------------------------------------------------- types
     def type_of(self, ref: ast.TypeRef, depth: int = 0) -> Type:
-        """Return the type that is written there; `UNKNOWN` after a report."""
+        """Resolve a type annotation. Returns `UNKNOWN` if an error was reported."""
         if depth > TYPE_DEPTH_MAX:
             message = f"types are nested deeper than {TYPE_DEPTH_MAX} levels"
             self.diagnostics.error("RWF0403", message, ref.span)
@@ -432,7 +432,7 @@ class Definitions:
         return UNKNOWN
 
     def outcome(self, item: Type) -> Enum:
-        """Return ``outcome<item>`` as the enum that it is."""
+        """Return the enum definition of the built-in type ``outcome<item>``."""
         nowhere = Span(0, 0)
         cases = {
             case: Shape(
@@ -447,7 +447,7 @@ class Definitions:
         return Enum(ast.Ident(nowhere, "outcome"), cases)
 
     def _check_cycles(self) -> None:
-        """Report records and enums that hold themselves: their values would have no end."""
+        """Report recursive records and enums, whose values would have no size bound."""
         uses: dict[str, set[str]] = {}
         idents: dict[str, Ident] = {}
         for name, record in self.records.items():
@@ -465,9 +465,9 @@ class Definitions:
 
 
 def _type_names(file: ast.File, known: Known) -> dict[str, Type]:
-    """Return the types that a file defines; of several of one name it is the first.
+    """Return the record and enum types that a file defines, before their fields are resolved.
 
-    Their shapes are not known yet. What is taken in another file of the program is none of them.
+    If a name is defined twice, the first definition wins. Names that another file of the program defines are omitted.
     """
     found: dict[str, Type] = {}
     taken = {*known.homes, *ERRORS}
@@ -481,7 +481,7 @@ def _type_names(file: ast.File, known: Known) -> dict[str, Type]:
 
 
 def held_in(kind: Type) -> set[str]:
-    """Return the names of the records and enums that values of a type are made of."""
+    """Return the name of the record or enum inside any lists, maps, optionals and outcomes of a type."""
     match kind:
         case RecordType(name) | EnumType(name):
             return {name}
@@ -492,7 +492,7 @@ def held_in(kind: Type) -> set[str]:
 
 
 def cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
-    """Return one cycle for each group of names that reach themselves, in order of their names."""
+    """Return one cycle for each group of mutually dependent names, searching in sorted order."""
     found: list[tuple[Any, ...]] = []
     done: set[Any] = set()
     for start in sorted(uses):

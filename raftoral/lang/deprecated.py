@@ -1,10 +1,11 @@
-"""Syntax that an earlier release offered: `retry never` and `contains(xs, x)`.
+"""Support for deprecated syntax: `retry never` and `contains(xs, x)`.
 
-It compiles to the same meaning hash as in that release. Each use gets a warning, with a fix that `fmt` applies.
-The grammar knows neither word, so programs can use both as names.
+Both compile to the same meaning hash as in the release that offered them. Each use produces a warning with a fix,
+which `fmt` applies. Neither word is in the grammar, so programs can use both as names.
 
-That release also forgot a test for none on a `var`, so its programs may handle none where it cannot be. A text
-with only such errors is checked by the rule of that release, and the errors become warnings.
+That release also did not narrow the type of a `var` after a none check, so its programs may handle none where
+none is impossible. If those are the only errors in a source, it is checked by the old rule and they become
+warnings.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ _NEVER: Final = re.compile(
 )
 _POLICY_NAMED_NEVER: Final = re.compile(r"\bpolicy\s+never\s*=")
 _TIGHT: Final = frozenset({"+", "-", "*", "/", "//", "%"})
-"""Operators that bind more strongly than `in`; `_LOOSE` ones bind less strongly."""
+"""Operators that bind more tightly than `in`. Those in `_LOOSE` bind less tightly."""
 _LOOSE: Final = frozenset({"and", "or", "??", "not"})
 
 
 def may_be_in(source: Source) -> bool:
-    """Return whether a text is worth searching for deprecated syntax."""
+    """Return whether a source might contain deprecated syntax. This is only a quick filter."""
     return "never" in source.text or "contains" in source.text
 
 
 def parseable(source: Source) -> Source:
-    """Return the text for the parser: `never` as a number of attempts is `00001`, so that no offset moves."""
+    """Replace `never` as a retry count with `00001`, which the parser accepts and which keeps all offsets."""
     text = source.text
     for start, end in _nevers(text):
         text = f"{text[:start]}00001{text[end:]}"
@@ -79,7 +80,7 @@ def warnings(file: ast.File, source: Source) -> Iterator[Diagnostic]:
 
 
 def needless_tests(found: Iterable[Diagnostic]) -> list[Diagnostic]:
-    """Return the errors as warnings, if one of them is about handling a none that cannot be."""
+    """Return all errors as warnings if any of them is about a redundant none check; otherwise return []."""
     errors = [one for one in found if one.severity == "error"]
     if not any("never none" in f"{one.message} {one.label}" for one in errors):
         return []
@@ -107,7 +108,7 @@ def _contains(call: ast.Call, parent: object, text: str) -> Diagnostic:
 
 
 def _arguments(text: str) -> tuple[str, str, str] | None:
-    """Return the two arguments in ``(a, b)`` with their comments, and the comments around them."""
+    """Split ``(a, b)`` into both arguments, each with its comments, and the comments outside them."""
     quiet = quiet_text(text)
     if not quiet.lstrip().startswith("("):
         return None
@@ -121,14 +122,14 @@ def _arguments(text: str) -> tuple[str, str, str] | None:
 
 
 def _trimmed(text: str) -> str:
-    """Return a piece without the blanks around it, but with the line end that a last comment needs."""
+    """Strip surrounding whitespace, but keep the newline that ends a trailing comment."""
     text = text.strip()
     last = [*QUIET.finditer(text)][-1:]
     return text + "\n" * any(one[0][0] == "#" and one.end() == len(text) for one in last)
 
 
 def _operand(node: ast.Expr, text: str) -> str:
-    """Return the text of an expression as one side of `in`."""
+    """Return the source of an expression as an operand of `in`, in parentheses if needed."""
     match node:
         case ast.Binary(_, operator) | ast.Unary(_, operator):
             return text if operator in _TIGHT else f"({text})"
@@ -139,7 +140,7 @@ def _operand(node: ast.Expr, text: str) -> str:
 
 
 def _numbered(node: ast.Expr) -> set[type]:
-    """Return the kinds of things in an expression that the IR numbers in the order of the text."""
+    """Return the node types in an expression that the IR numbers in source order."""
     found: set[type] = set()
     for one, _ in _walk(node):
         match one:

@@ -1,8 +1,9 @@
-"""What is wrong with a source text, as data: one code, one place, what to do about it.
+"""Diagnostics as data: a code, a location, a message and suggested fixes.
 
-No mistake of a user raises. Every stage adds to one `Diagnostics`; `render` makes text of them.
-The codes are stable: RWF00xx reading, 01xx definitions, 02xx names, types and flow, 03xx effects,
-04xx limits, 05xx warnings.
+Errors in a source never raise. Every stage adds to one `Diagnostics`, and `render` formats them.
+
+The codes are stable: RWF00xx syntax, 01xx definitions, 02xx names, types and control flow, 03xx effects, 04xx
+limits, 05xx warnings.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ Severity: TypeAlias = Literal["error", "warning"]
 _UNUSED: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
 
 REPORTS_MAX: Final = 50
-"""More reports than this are of no use."""
+"""The most errors, and the most warnings, that are kept for one source."""
 
 NEAR_MAX: Final = 400
-"""An unknown word is compared with at most this many known ones."""
+"""The most candidates that an unknown name is compared with."""
 
 
 class Enough(Exception):
-    """There is so much to say that nothing more is worth looking for."""
+    """Raised to stop checking when `REPORTS_MAX` errors have been reported."""
 
 
 @node
 class Label:
-    """Another place that explains the first one."""
+    """A secondary location of a diagnostic, with an explanation."""
 
     span: Span
     text: str
@@ -42,7 +43,7 @@ class Label:
 
 @node
 class Edit:
-    """Put ``text`` in the place of a piece of the source."""
+    """Replaces a span of the source with ``text``."""
 
     span: Span
     text: str
@@ -50,9 +51,9 @@ class Edit:
 
 @node
 class Fix:
-    """A change that corrects a mistake; ``title`` is for the menu of an editor.
+    """Edits that correct an error. Editors show ``title`` in their menu.
 
-    It is ``safe`` if nothing else can have been meant; `raftoral check --fix` applies only those.
+    A fix is ``safe`` if it is the only plausible correction. `raftoral check --fix` applies only safe fixes.
     """
 
     title: str
@@ -61,18 +62,18 @@ class Fix:
 
 
 def replacing(span: Span, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
-    """Return the fix that puts ``text`` in one place."""
+    """Return a fix that replaces ``span`` with ``text``."""
     title = f"write `{text.strip()}`" if text else "remove it"
     return (Fix(title, (Edit(span, text),), safe),)
 
 
 def inserting(offset: int, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
-    """Return the fix that adds ``text`` at one place."""
+    """Return a fix that inserts ``text`` at ``offset``."""
     return (Fix(f"add `{text.strip()}`", (Edit(Span(offset, offset), text),), safe),)
 
 
 def inner_edit(start: int, old: str, new: str) -> Edit:
-    """Return the edit that makes ``new`` of the text ``old`` at an offset, without the words that stay at both ends."""
+    """Return the edit that turns ``old``, at offset ``start``, into ``new``, trimmed to the words that differ."""
     before, after = (re.findall(r"\w+|\W", each) for each in (old, new))
     while before and after and before[0] == after[0]:
         start += len(before.pop(0))
@@ -83,7 +84,7 @@ def inner_edit(start: int, old: str, new: str) -> Edit:
 
 
 class Meant(str):
-    """A label that names the word that was probably meant."""
+    """A "did you mean" label. ``word`` is the suggested name."""
 
     __slots__ = ("word",)
 
@@ -98,10 +99,10 @@ class Meant(str):
 
 @node
 class Diagnostic:
-    """One mistake or warning.
+    """An error or a warning.
 
-    ``message`` says what is wrong, ``label`` stands under the caret, ``labels`` mark other places,
-    ``help`` says what to write, ``notes`` say why, ``fixes`` are changes that a tool can make.
+    ``message`` says what is wrong, and ``label`` is printed next to the caret. ``labels`` mark related locations,
+    ``help`` says what to write, ``notes`` say why, and ``fixes`` are edits that a tool can apply.
     """
 
     code: str
@@ -116,17 +117,17 @@ class Diagnostic:
 
 
 class Diagnostics:
-    """The list that all stages share; one report for each place and code."""
+    """Collects the diagnostics of all stages, at most one per code and location."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[str, int], Diagnostic] = {}
         self._warnings = 0
 
     def add(self, one: Diagnostic) -> None:
-        """Add a report, unless this place already has one of the same code.
+        """Add a diagnostic, unless one with the same code starts at the same offset.
 
-        Raises `Enough` with the last error that is kept, for the code that reads the source;
-        warnings beyond as many are dropped.
+        Raises `Enough` after adding the last of `REPORTS_MAX` errors, to stop the checker. Warnings beyond that
+        limit are dropped.
         """
         if isinstance(one.label, Meant) and not one.fixes:
             one = changed(one, fixes=replacing(one.span, one.label.word))
@@ -166,27 +167,27 @@ class Diagnostics:
         help: tuple[str, ...] = (),
         fixes: tuple[Fix, ...] = (),
     ) -> None:
-        """Add a warning, which stops nothing."""
+        """Add a warning. Warnings do not prevent compilation."""
         self.add(Diagnostic(code, message, span, label, (), help, (), "warning", fixes))
 
     def __len__(self) -> int:
-        """Return how much there is to say so far."""
+        """Return the number of diagnostics so far."""
         return len(self._found)
 
     def take(self, others: Diagnostics) -> None:
-        """Add everything that another list holds."""
+        """Add all diagnostics of ``others``."""
         for one in others._found.values():
             self.add(one)
 
     @property
     def has_errors(self) -> bool:
-        """Return whether anything must be corrected before the text can run."""
+        """Whether any diagnostic is an error."""
         return any(one.severity == "error" for one in self._found.values())
 
     def all(self) -> tuple[Diagnostic, ...]:
-        """Return everything, in the order of the text.
+        """Return all diagnostics in source order.
 
-        What is unused is not said while something else is wrong: that may be the reason.
+        Warnings about unused names are omitted if there are errors, because an error may have caused them.
         """
         wrong = self.has_errors
         kept = [one for one in self._found.values() if not (wrong and one.code in _UNUSED)]
@@ -194,7 +195,7 @@ class Diagnostics:
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:
-    """Return the known word that was probably meant, or None."""
+    """Return the name in ``known`` that ``word`` is most likely a misspelling of, or None."""
     pool = sorted({k for k in known if k != word})
     folded = word.lower()
     for one in pool:
@@ -208,7 +209,7 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
 
 
 def likeness(one: str, other: str) -> float:
-    """Return from 0 to 1 how alike two words are. People swap letters and confuse vowels, so that counts less."""
+    """Return the similarity of two words, from 0 to 1. Swapped letters and wrong vowels are penalized less."""
     ratio = difflib.SequenceMatcher(None, one[:80], other[:80]).ratio()
     is_swapped = len(one) > 1 and sorted(one) == sorted(other)
     sounds = {re.sub("[aeiouy]+", "a", each) for each in (one, other)}
@@ -216,6 +217,6 @@ def likeness(one: str, other: str) -> float:
 
 
 def did_you_mean(word: str, known: Iterable[str], otherwise: str = "") -> str:
-    """Return `Meant` for the nearest known word, else ``otherwise``."""
+    """Return a `Meant` label for the closest name in ``known``, or ``otherwise`` if none is close."""
     near = nearest(word, known)
     return Meant(near) if near else otherwise

@@ -1,6 +1,6 @@
-"""What callers notice of a new version: inputs, result, signals, updates, queries, and the types that these use.
+"""Compares the interfaces of two workflow versions: inputs, result, signals, updates, queries and their types.
 
-Pure: compares two checked programs. What a caller could do before and cannot do any more breaks it.
+A change is breaking if something that a caller could do with the old version no longer works.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 class Difference(NamedTuple):
-    """One thing that is new, gone or changed; ``breaks`` says whether a caller may depend on it."""
+    """An addition, removal or change. ``breaks`` is true if it can break an existing caller."""
 
     text: str
     breaks: bool
 
 
 def differences(old: Unit, new: Unit) -> list[Difference]:
-    """Return how callers of ``old`` notice that ``new`` takes its place."""
+    """Return the interface changes from ``old`` to ``new``, breaking changes first."""
     found = [*_fields("input", old.inputs, new.inputs)]
     if old.output != new.output:
         text = f"the result was {show(old.output)} and is {show(new.output)}"
@@ -76,7 +76,7 @@ def _names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Di
 
 
 def _fields(of: str, old: Node, new: Node) -> Iterator[Difference]:
-    """Yield how a list of ``[name, type, default]`` changed."""
+    """Yield the differences between two lists of ``[name, type, default]``."""
     known, now = _by_name(old), _by_name(new)
     for name, (_, kind, default) in now.items():
         if name not in known:

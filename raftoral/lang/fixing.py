@@ -1,4 +1,4 @@
-"""Changes a text as the fixes of its reports say."""
+"""Applies the fixes that diagnostics suggest to a source."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic, Fix
 
 ROUNDS_MAX: Final = 20
-"""Mending one mistake may show another; so many times at most."""
+"""Fixing one error can reveal another, so fixes are applied in up to this many rounds."""
 
 
 def applied(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
-    """Return the text with the fixes made, and how many; one that meets an earlier one is left."""
+    """Apply fixes, skipping any that overlaps an earlier one. Returns the new text and the number applied."""
     taken: list[tuple[int, int, str]] = []
     count = 0
     for fix in fixes:
@@ -37,7 +37,7 @@ def _meet(one: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
 def mended(
     source: Source, check: Callable[[Source], Iterable[Diagnostic]]
 ) -> tuple[Source, list[Diagnostic]]:
-    """Return the source with all safe fixes made, and the reports that they answered."""
+    """Apply all safe fixes. Returns the new source and the diagnostics that were fixed."""
     done: list[Diagnostic] = []
     for _ in range(ROUNDS_MAX):
         found = [one for one in check(source) if any(fix.safe for fix in one.fixes)]

@@ -1,13 +1,13 @@
-"""The canonical layout of a source: `raftoral fmt`, and the text whose hash the registry keeps.
+"""The formatter: produces the canonical layout for `raftoral fmt` and for the registry's text hash.
 
-The parse tree says where lines may break, the tokens say what is printed, and `layout` chooses. The
-answer depends on the tokens, the comments and the empty lines of a text and on nothing else of its
-layout: line ends are blanks in this language. Only commas come and go: a list that is broken over
-lines ends in one, fields have none. Every other token is printed once, which is asserted.
+The parse tree determines where lines may break, and `layout` chooses the breaks. The output depends only on the
+tokens, comments and blank lines of the source, because line breaks are plain whitespace in this language. Only
+commas are added or removed: a multi-line list ends in one, and fields have none. An assertion checks that every
+other token is printed exactly once.
 
-100 columns, 2 spaces, one statement a line, at most one empty line. The clauses of a step stand on
-lines of their own when there are several or when the line would be too long. A block is on one line
-only if it ends a statement that has no other and holds one plain statement.
+The style is 100 columns, 2-space indents, one statement per line and at most one blank line in a row. The clauses
+of a step go on separate lines if there are several or the line would be too long. A block stays on one line only
+if it is the sole block of its statement, ends that statement, and contains one simple statement.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ WIDTH: Final = 100
 LISTS: Final = frozenset(
     {"args", "params", "list_of", "map_of", "update", "decode", "shape_pattern"}
 )
-"""Rules whose items are separated by commas, and whose last one may be followed by a comma."""
+"""Rules with comma-separated items that allow a trailing comma."""
 
 FIELDS: Final = {"record_def": "  ", "error_def": "  ", "enum_def": " "}
-"""Rules whose braces hold fields or variants: one line, with this between them, if they fit."""
+"""Rules whose braces contain fields or variants, and the separator to use if they fit on one line."""
 
 MEMBERS: Final = frozenset({"field", "variant"})
-"""What stands in such braces; the comma behind it is left out."""
+"""The members of those rules. A comma after a member is dropped."""
 
 _OPTIONS: Final = frozenset({"activity_option", "raises", "search", "compensate"})
-# Words and rules before which a line may end.
+# For each rule, the keywords and subrules before which a line may break.
 _SOFT: Final[dict[str, set[str]]] = {
     "require_stmt": {"else"},
     "if_expr": {"then", "else"},
@@ -87,10 +87,9 @@ _COMMENT = re.compile(r"#[^\n]*")
 
 
 def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
-    """Return the canonical text of a source in its `Source.clean` form.
+    """Return the canonical layout of a source that has been through `Source.clean`.
 
-    None if it does not parse, and then the reports are in ``diagnostics``. Formatting the answer
-    again changes nothing.
+    On a syntax error, adds it to ``diagnostics`` and returns None. Formatting is idempotent.
     """
     if not bounded(source, diagnostics):
         return None
@@ -110,7 +109,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
 
 
 def modernized(source: Source) -> Source:
-    """Return a clean source with current syntax in place of deprecated syntax; its meaning hash stays."""
+    """Replace the deprecated syntax in a clean source. The meaning hash does not change."""
 
     def warnings(one: Source) -> Iterable[Diagnostic]:
         diagnostics = Diagnostics()
@@ -130,14 +129,14 @@ def _parser() -> Lark:
 
 @functools.cache
 def _clauses() -> frozenset[str]:
-    """Return the rules that the grammar calls clauses of a statement."""
+    """Return the names of the grammar rules that are clauses of a statement."""
     rules = [rule for rule in _parser().rules if rule.origin.name.endswith("clause")]
     return frozenset(rule.alias or rule.origin.name for rule in rules)
 
 
 # ------------------------------------------------------------------ tokens and their comments
 def _walk(tree: Tree[Token]) -> Iterator[Token]:
-    """Return the tokens of a tree in their order; no depth needs a deep stack."""
+    """Yield the tokens of a tree in source order, without recursion."""
     todo: list[Any] = [tree]
     while todo:
         one = todo.pop()
@@ -148,7 +147,7 @@ def _walk(tree: Tree[Token]) -> Iterator[Token]:
 
 
 def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
-    """Return the tokens by their offsets, with the comments around them; the end of the text too."""
+    """Return the tokens by offset, with their comments attached, plus a token for the end of the file."""
     found: dict[int, Tok] = {}
     last: Tok | None = None
     done = 0
@@ -168,10 +167,10 @@ def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
     return found
 
 
-# ------------------------------------------------------------------ the tree, bottom up
+# ------------------------------------------------------------------ laying out the tree, bottom-up
 @dataclass(slots=True, eq=False)
 class _Block:
-    """A block of statements; ``leaf`` says whether it may stand on one line."""
+    """A block of statements. ``leaf`` is true if it may be printed on one line."""
 
     group: Group
     close: Tok
@@ -180,7 +179,7 @@ class _Block:
 
 @dataclass(slots=True, eq=False)
 class _Piece:
-    """What a rule became: its document, and what the rule around it asks about it."""
+    """A laid-out rule: its document, and the details that the enclosing rule needs."""
 
     rule: str
     first: Tok
@@ -188,7 +187,7 @@ class _Piece:
     doc: Doc
     items: list[_Piece] = field(default_factory=list)
     blocks: list[_Block] = field(default_factory=list)
-    # A chain of operators of one strength: `a + b - c` is one, broken at all of them or at none.
+    # A chain of operators of equal precedence, such as `a + b - c`, breaks at every operator or at none.
     strength: str = ""
     chain: tuple[Doc, list[Doc]] | None = None
 
@@ -197,7 +196,7 @@ _Child: TypeAlias = "_Piece | Tok"
 
 
 class _Layout:
-    """Turns the tree of one source into a document."""
+    """Converts the parse tree of one source to a document."""
 
     def __init__(self, tokens: dict[int, Tok]) -> None:
         self._tokens = tokens
@@ -229,13 +228,13 @@ class _Layout:
         return self._plain(rule, children)
 
     def _chained(self, rule: str, children: list[_Child]) -> _Piece:
-        """Return operands and operators, broken before each operator if at all."""
+        """Lay out a chain of operators. If it does not fit, it breaks before each operator."""
         left, *operators, right = children
         strength = _STRENGTH.get(_text(operators[0]), "comparison")
         head: Doc = _doc(left)
         rest: list[Doc] = []
         if isinstance(left, _Piece) and left.chain and left.strength == strength != "comparison":
-            # The chain goes on: one list, of which only the last group is ever printed.
+            # Extend the existing chain. Its groups share one list, and only the last group is printed.
             head, rest = left.chain
         rest.append(Line())
         for one in operators:
@@ -245,7 +244,7 @@ class _Layout:
         return _Piece(rule, _first(left), _last(right), doc, strength=strength, chain=(head, rest))
 
     def _plain(self, rule: str, children: list[_Child]) -> _Piece:
-        """Return the children one after the other, brackets as groups, clauses at the end."""
+        """Lay out the children in sequence, with brackets as groups and clauses at the end."""
         parts: list[Doc] = []
         tail: list[Doc] = []
         blocks: list[_Block] = []
@@ -255,7 +254,7 @@ class _Layout:
             child = children[number]
             end = number + 1
             if tail and isinstance(child, _Piece) and child.rule == "block":
-                break  # the brace behind a header that is broken stands alone
+                break  # after a multi-line header, the opening brace gets its own line
             is_clause = number > 0 and _rule(child) in _clauses() | _OPTIONS
             clauses += is_clause
             if is_clause or (number and _is_soft(rule, child, children[number - 1])):
@@ -310,7 +309,7 @@ class _Layout:
         return Cat([Group(Cat([opening, Indent(Cat(parts)), Line("")])), close])
 
     def _items(self, rule: str, children: list[_Child]) -> list[_Piece]:
-        """Return what stands between the commas; comments on a comma move to what is before it."""
+        """Split the children at commas. Comments on a comma move to the preceding item."""
         items: list[_Piece] = []
         item: list[_Child] = []
         for child in children:
@@ -332,7 +331,7 @@ class _Layout:
     def _braces(
         self, rule: str, opening: Tok, inner: list[_Child], close: Tok, blocks: list[_Block]
     ) -> Doc:
-        """Return fields, or statements, which stand on lines of their own."""
+        """Lay out the contents of braces: fields, or statements with one per line."""
         if not inner and not close.lead:
             return Cat([opening, close])
         fields = rule in FIELDS
@@ -347,7 +346,7 @@ class _Layout:
     def _members(
         self, members: Sequence[_Child], space: Callable[[bool], Doc], close: Tok, *, fold: bool
     ) -> Doc:
-        """Return members with the comments and empty lines between them, and those before the end."""
+        """Lay out members with the comments and blank lines between them, and the comments before ``close``."""
         parts: list[Doc] = []
         for member in members:
             first = _first(member)
@@ -370,14 +369,14 @@ class _Layout:
 
 
 def _is_soft(rule: str, child: _Child, before: _Child) -> bool:
-    """Return whether a line may end before ``child``."""
+    """Return whether a line may break before ``child``."""
     if (_rule(child) or _text(child)) in _SOFT.get(rule, ()):
         return True
     return rule == "names" and _text(before) == ","
 
 
 def _tailed(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) -> Doc:
-    """Return a head and its clauses; several of them stand below it, those of a header together."""
+    """Lay out a head and its clauses. Several clauses get a line each; those of a definition break as a group."""
     if rule in _FLAT_SOFT:
         return Cat([*parts, *tail])
     if rule.endswith("_def"):
@@ -391,7 +390,7 @@ def _is_leaf(member: _Piece) -> bool:
 
 
 def _fold(member: _Piece) -> None:
-    """Allow the only block of a statement, at its end and with one plain statement, on one line."""
+    """Allow a statement's block on one line if it is its only block, comes last and has one simple statement."""
     match member.blocks:
         case [_Block(group, close, True)] if close is member.last:
             group.broken = False
@@ -400,19 +399,19 @@ def _fold(member: _Piece) -> None:
 
 
 def _held(last: Tok) -> Doc:
-    """Take the comments off a token that ends a line anyway, so that they break nothing."""
+    """Detach the trailing comments of a token that ends its line anyway, so that they force no break."""
     trail, last.trail = tuple(last.trail), []
     return Trail(trail) if trail else ""
 
 
 def _drop(comma: _Child, before: _Child) -> None:
-    """Leave a comma out, or have it made again; its comments stay."""
+    """Drop a comma, which the layout may add again, and move its comments to the preceding token."""
     assert isinstance(comma, Tok)
     _last(before).trail += [comment.text for comment in comma.lead] + comma.trail
 
 
 def _closing(children: list[_Child], number: int) -> int:
-    """Return the number behind the bracket that closes the one at ``number``."""
+    """Return the index after the bracket that closes the one at ``number``."""
     wanted = _CLOSING[_text(children[number])]
     return next(n for n in range(number, len(children)) if _text(children[n]) == wanted) + 1
 

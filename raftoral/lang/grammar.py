@@ -1,7 +1,7 @@
-"""The LALR parser of ``grammar/rwf.lark``, made when the first source is parsed; its words.
+"""Builds the LALR parser for ``grammar/rwf.lark`` on first use, and lists the keywords.
 
-The tables are built from the grammar's text in about a fifth of a second, once per process, or
-read from where `keep_tables` says. Stored definitions run from their IR and need neither.
+Building the tables takes about 0.2 s, once per process, unless they are cached (see `keep_tables`). Stored
+definitions run from their IR and need no parser.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HARD: Final = frozenset(
         "self", "sleep", "then", "true", "try", "var", "while",
     }
 )  # fmt: skip
-"""Words that name no value at all; the others may name what is not assigned to."""
+"""Reserved keywords, which cannot name a value. The other keywords can, if the value is never assigned to."""
 
 HUMAN: Final = {
     "NAME": "a name",
@@ -43,7 +43,7 @@ HUMAN: Final = {
     "CMP": "a comparison",
     "$END": "the end of the file",
 }
-"""How people call the terminals that are no fixed words."""
+"""Descriptions of the terminals that are not fixed strings, for diagnostics."""
 
 
 @functools.cache
@@ -53,7 +53,7 @@ def grammar_text() -> str:
 
 
 def keep_tables(store: tables.Store) -> None:
-    """Have this process look for the tables in ``store`` before it builds them."""
+    """Cache the parser tables in ``store``, so that this process can skip building them."""
     _stores.append(store)
 
 
@@ -66,22 +66,22 @@ def _tables() -> tables.Tables:
 
 
 def build(transformer: Transformer[Any, Any] | None, *, keep_all_tokens: bool = False) -> Lark:
-    """Return a parser whose reductions call ``transformer``; positions come from kept tokens."""
+    """Return a parser that calls ``transformer`` on each reduction. Source positions come from the tokens."""
     return tables.restore(_tables(), transformer, keep_all_tokens=keep_all_tokens)
 
 
 @functools.cache
 def keywords() -> frozenset[str]:
-    """Return the words that have a meaning somewhere in the grammar."""
+    """Return all keywords of the grammar."""
     rules = "\n".join(line.split("//")[0] for line in grammar_text().splitlines())
     return frozenset(re.findall(r'"([a-z_]+)"', rules))
 
 
 def human(terminal: str, fixed: dict[str, str]) -> str:
-    """Return what people call a terminal; ``fixed`` are the terminals of one fixed text."""
+    """Describe a terminal for a diagnostic. ``fixed`` is the result of `fixed_texts`."""
     return HUMAN.get(terminal) or f"`{fixed.get(terminal, terminal.lower())}`"
 
 
 def fixed_texts(parser: Lark) -> dict[str, str]:
-    """Return, per terminal that is one fixed word or sign, its text."""
+    """Return the text of each terminal that is a fixed keyword or symbol, by terminal name."""
     return {t.name: t.pattern.value for t in parser.terminals if t.pattern.type == "str"}

@@ -1,8 +1,8 @@
-"""A program of several files as one text, which is how it is sent, hashed and stored.
+"""Bundles a multi-file program into one text, the form in which it is sent, hashed and stored.
 
-The imported files follow the first one, each behind a line such as ``#~ file "types.rwf"``. So the
-meaning of a version never depends on a file that can change, and a reader of the registry sees all
-of it. Lines and columns of the first file are what they were.
+The imported files follow the main file, each after a marker line such as ``#~ file "types.rwf"``. A deployed
+version therefore never depends on a file that can change, and the registry holds its complete source. Lines and
+columns in the main file are unchanged.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 FILES_MAX: Final = 64
-"""How many files a program may have."""
+"""The most files that a program may consist of."""
 
 _MARK = re.compile(r'^#~ file "([^"\n]*)"\n', re.MULTILINE)
 
 
 def bundled(source: Source, imported: Mapping[str, Source]) -> str:
-    """Return the text of a program: that of the file, and of all that it imports."""
+    """Return the bundled text of a main file and its imports."""
     parts = [source.text]
     for path in sorted(imported):
         parts.append(f'#~ file "{path}"\n{imported[path].text}')
@@ -31,7 +31,7 @@ def bundled(source: Source, imported: Mapping[str, Source]) -> str:
 
 
 def split(source: Source) -> tuple[Source, dict[str, Source]]:
-    """Return the first file of a program's text, and those that follow it, by path."""
+    """Split a bundled text into the main file and the imported files by path."""
     marks = list(_MARK.finditer(source.text))
     if not marks:
         return source, {}
@@ -46,17 +46,17 @@ _IMPORT = re.compile(r'^[ \t]*import[ \t]+"([^"\\\n{}]*)"', re.MULTILINE)
 
 
 def path_of(importer: str, written: str) -> str:
-    """Return the path of an imported file from the folder of the first one.
+    """Resolve an import to a path relative to the main file's directory.
 
-    ``importer`` is the path of the file that imports it, ``written`` what stands there.
+    ``importer`` is the path of the importing file, and ``written`` is the path in its `import` statement.
     """
     return posixpath.normpath(posixpath.join(posixpath.dirname(importer), written))
 
 
 def gathered(source: Source, load: Callable[[str], Source | None]) -> Source:
-    """Return a source as it is sent: with all that it imports behind it, as far as that is there.
+    """Bundle a source with all its transitive imports that ``load`` can find.
 
-    Reads no more of a file than its imports; what is wrong with any of them is said by the compiler.
+    Only the `import` lines are inspected. Missing or invalid files are reported later, by the compiler.
     """
     first = source.clean()
     name = source.path.replace("\\", "/").rsplit("/", 1)[-1]

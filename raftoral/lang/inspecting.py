@@ -1,6 +1,6 @@
-"""What a debugger asks of a workflow's text: the value of an expression at a statement, and values as literals.
+"""Debugger support: evaluates expressions at a statement of a workflow, and formats values as literals.
 
-Expressions go through the checker and the evaluator of the language, so they mean what they mean in a program.
+Expressions go through the regular checker and evaluator, so they behave exactly as they do in a program.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ if TYPE_CHECKING:
 
 
 class Typed(NamedTuple):
-    """A value with its type; as `json` it is shown as it is stored."""
+    """A value with its type. With the type `json`, the value is displayed in its stored form."""
 
     value: Any
     type: Type = types.JSON
 
 
 class InFunction(NamedTuple):
-    """The frame of a call of a `fn` that stands at the statement with the number ``at``."""
+    """The frame of a `fn` call that is stopped at statement number ``at``."""
 
     frame: Frame
     function: Compiled
@@ -61,10 +61,12 @@ class InFunction(NamedTuple):
 
 
 class Inspector:
-    """One workflow of a text: that version, or else the newest. The lines of `unit` are those of this very text.
+    """Inspects one workflow of a source. The line numbers in `unit` refer to that source.
 
-    Without a name it is any workflow; a text that has none gets an empty one, so that expressions can be evaluated.
-    Raises `UsageError` if the text does not compile, or has no such workflow.
+    Selects ``version`` if the source has it, and otherwise the newest version. Without ``name``, any workflow is
+    selected; a source without workflows gets an empty one, so that expressions can still be evaluated.
+
+    Raises `UsageError` if the source does not compile or has no such workflow.
     """
 
     def __init__(self, source: Source, load: Load | None, name: str = "", version: int = 0) -> None:
@@ -75,7 +77,7 @@ class Inspector:
 
         self._program = _checked(self.source, find)
         self.units = self._program.units
-        """All workflows of the text."""
+        """All workflows of the source."""
         self.has_tests = bool(self._program.trials)
         if not self.units and not name:
             self._program = _checked(Source(source.path, self.source.text + _EMPTY), find)
@@ -94,13 +96,13 @@ class Inspector:
         self._compiled: dict[object, tuple[Pure, Type, int] | str] = {}
 
     def of(self, unit: Unit) -> Inspector:
-        """Return the inspector of another one of `units`."""
+        """Return an inspector for another workflow in `units`."""
         other = copy(self)
         other._choose(unit)  # noqa: SLF001
         return other
 
     def functions(self) -> list[tuple[Compiled, Source]]:
-        """Return the functions of `unit` in its order, each with the text that defines it."""
+        """Return the functions of `unit` in IR order, each with the source that defines it."""
         functions = self._program.functions
         found = (
             functions[key] for key in order_of([f.key for _, f in self.workflow.calls], functions)
@@ -117,7 +119,7 @@ class Inspector:
 
     # -------------------------------------------------------------- expressions
     def outside(self) -> Frame:
-        """Return a frame in which no variable is in sight."""
+        """Return a frame with no variables in scope."""
         return [Meter(self.unit.fuel, Shared({}))]
 
     def _place(self, scope: Frame | InFunction) -> tuple[Frame, Body, int]:
@@ -139,7 +141,7 @@ class Inspector:
         return self._visible[key]
 
     def variables(self, scope: Frame | InFunction) -> dict[str, Typed]:
-        """Return the variables that are in sight at the statement where a frame stands."""
+        """Return the variables in scope at the frame's current statement."""
         frame, body, at = self._place(scope)
         return {
             v.name.text: Typed(
@@ -149,10 +151,10 @@ class Inspector:
         }
 
     def evaluate(self, text: str, scope: Frame | InFunction, wanted: Type | None = None) -> Typed:
-        """Return the value of an expression, which must fit ``wanted``; the frame stays as it is.
+        """Evaluate an expression without changing the frame. If ``wanted`` is given, the type must match it.
 
-        An optional variable that has a value here needs no `?.`. Raises `UsageError` for a mistake in the text, and
-        `WorkflowFailed` if the expression fails.
+        An optional variable that currently has a value can be used without `?.`. Raises `UsageError` if the
+        expression does not compile, and `WorkflowFailed` if its evaluation fails.
         """
         frame, body, at = self._place(scope)
         values = [each.value for each in self.variables(scope).values()]
@@ -174,7 +176,7 @@ class Inspector:
     def _compile(
         self, text: str, body: Body, at: int, wanted: Type | None, present: tuple[bool, ...]
     ) -> tuple[Pure, Type, int] | str:
-        """Return closure, type and number of slots of an expression, or its first mistake."""
+        """Compile an expression to its closure, type and slot count, or return its first error message."""
         diagnostics = body.definitions.diagnostics = Diagnostics()
         checker = Expressions(body.definitions, diagnostics, Scope(diagnostics, "this frame"))
         checker.shapes, checker.own = self.workflow.shapes, self.workflow.own
@@ -200,7 +202,7 @@ class Inspector:
         return compiler.expr(numbered(ir, numbers)), kind, len(checker.scope.everything)
 
     def names(self) -> list[str]:
-        """Return what an expression can name beside variables: functions, constants, types and enum cases."""
+        """Return the names other than variables that an expression can use: functions, constants, types and cases."""
         tables = ("functions", "constants", "records", "errors")
         found = [*NAMES, *(name for table in tables for name in self._definitions.names(table))]
         for enum in self._definitions.names("enums"):
@@ -209,7 +211,7 @@ class Inspector:
 
     # -------------------------------------------------------------- values
     def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
-        """Yield the fields or items of a value, by their names, keys or numbers."""
+        """Yield the fields or items of a value, each with its name, key or index."""
         value, kind, known = whole.value, types.required(whole.type), self._definitions.known
         fields: Mapping[str, Field] = {}
         if isinstance(value, Waiting):
@@ -232,7 +234,7 @@ class Inspector:
             yield from ((n, Typed(one, item)) for n, one in value.items() if n not in fields)
 
     def literal(self, whole: Typed) -> Iterator[str]:
-        """Yield a value as the language writes it, piece by piece, so that a caller can stop early."""
+        """Yield a value as a `.rwf` literal, in chunks, so that the caller can stop early."""
         value, kind = whole.value, types.required(whole.type)
         if value is None or isinstance(value, bool):
             yield str(value).lower()
@@ -264,7 +266,7 @@ class Inspector:
         yield closing
 
     def named(self, table: str, name: str) -> str:
-        """Return how this file calls a definition: behind the name of its import, if it has one."""
+        """Return the name by which this file refers to a definition, with the import alias if it needs one."""
         for alias, other in self._definitions.imports.items():
             if name in getattr(other, table):
                 return f"{alias}.{name}"

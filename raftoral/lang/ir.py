@@ -1,16 +1,15 @@
-"""The checked program as plain lists: what the registry stores and every node runs.
+"""The IR: a checked program as plain lists, which the registry stores and every node runs.
 
-The form is frozen by `IR_VERSION`: a change of any operation's meaning is a new version, and so is
-one of any bound (fuel, sizes of texts and lists), so that all nodes stop at the same step. What
-people need beside the meaning (lines, names of local variables) stands in a side table, so the
-meaning hash ignores it. `lang.verify` checks stored bytes before anything of them is used.
+`IR_VERSION` freezes the format. Changing the meaning of an operation requires a new version. So does changing a
+limit (fuel, string and list sizes), because all nodes must stop at the same step. Debug information (line
+numbers, local variable names) is in a side table, which the meaning hash ignores. `lang.verify` validates stored
+bytes before they are used.
 
-What an older program cannot hold, such as ``"outcomes"`` behind the bounds of branches, is no such
-change: old bytes mean what they meant, and an older build refuses the new ones as damaged.
+An extension that older programs cannot contain, such as ``"outcomes"`` after the limits of a branch group, needs
+no new version: old bytes keep their meaning, and an older build rejects the new bytes as corrupt.
 
-An expression is ``[operation, ...]``, a statement too; the tables of `lang.verify` say what follows.
-Variables are slots of a frame; functions are numbered and call lower numbers only, so no program
-recurses.
+Expressions and statements are both ``[operation, ...]``; the tables in `lang.verify` list the operands. Variables
+are slots in a frame. Functions are numbered and may call only lower numbers, which rules out recursion.
 """
 
 from __future__ import annotations
@@ -35,27 +34,31 @@ from raftoral.values import (
 
 IR_VERSION: Final = 2
 FUEL: Final = 1_000_000
-"""Pure steps between two effects; the limit of a program is part of it."""
+"""The most pure evaluation steps between two effects. Each program stores its own limit."""
 
 DEPTH_MAX: Final = 200
 
 INPUT: Final = "/"
-"""What no cell's path begins with. Among the cells of a query it holds the run's input, and ``/name`` is one field."""
+"""A prefix that no checkpoint path has. For a query, this key is the run's input, and ``/name`` is one field of it."""
 
 Node: TypeAlias = "list[Any]"
 
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """One workflow, closed: everything that a run of it needs.
+    """A self-contained compiled workflow, with everything that a run needs.
 
-    ``inputs`` and the fields of ``records``, ``errors``, ``signals``, of the cases of ``enums`` and
-    of an activity's or child's parameters are ``[name, type, default]`` with ``[]`` or ``[value]``
-    as default. ``activities`` are ``[name, parameters, result, raises, idempotent]``, ``children``
-    ``[name, version, parameters, result]``, ``updates`` ``[name, fields, result]``, ``queries``
-    ``[name, type, cells, expression]``, ``functions`` ``[parameters, slots, block]``. ``spans``
-    holds line and column of each statement in the order of the text. ``places`` holds, for each function,
-    ``[name, file, lines of its statements]``; it is empty in what is stored in a format before 3.
+    A field or parameter is ``[name, type, default]``, where the default is ``[]`` or ``[value]``. That form is
+    used in ``inputs``, ``records``, ``errors``, ``signals``, the cases of ``enums``, and the parameters of
+    activities and children. The other tables have these rows:
+
+    - ``activities``: ``[name, parameters, result, raises, idempotent]``
+    - ``children``: ``[name, version, parameters, result]``
+    - ``updates``: ``[name, fields, result]``
+    - ``queries``: ``[name, type, checkpoints, expression]``
+    - ``functions``: ``[parameters, slots, block]``
+    - ``spans``: the line and column of each statement, in source order
+    - ``places``: ``[name, file, statement lines]`` for each function; empty in formats before 3
     """
 
     name: str
@@ -83,17 +86,17 @@ class Unit:
     places: Node = ()  # type: ignore[assignment]
 
     def meaning(self) -> Node:
-        """Return what the program means: everything but the side table."""
+        """Return the part of the program that determines its behavior: everything except the side table."""
         return [IR_VERSION, *(getattr(self, name) for name in MEANING)]
 
     def meaning_hash(self) -> str:
-        """Return the sha256 of the meaning, as hex digits."""
-        from raftoral.codec import pack_record  # a check alone packs nothing
+        """Return the SHA-256 of `meaning`, in hex."""
+        from raftoral.codec import pack_record  # lazy: `raftoral check` alone does not need it
 
         return sha256(pack_record(self.meaning())).hexdigest()
 
     def encode(self) -> bytes:
-        """Return the stored bytes."""
+        """Serialize the unit for storage."""
         from raftoral.codec import pack_record
 
         side = [self.path, self.doc, list(self.spans), list(self.variables)]
@@ -102,12 +105,12 @@ class Unit:
 
 
 MEANING: Final = tuple(Unit.__dataclass_fields__)[:18]
-"""The fields that make the meaning, in their stored order."""
+"""The fields that `Unit.meaning` covers, in stored order."""
 
 
 # ------------------------------------------------------------------ constants
 def encode_value(value: Value) -> Any:
-    """Return a constant in the plain form of the IR."""
+    """Encode a constant for the IR."""
     match value:
         case Money(amount, currency):
             return ["money", currency, str(amount)]
@@ -126,7 +129,7 @@ def encode_value(value: Value) -> Any:
 
 
 def decode_value(plain: Any, depth: int = 0) -> Value:
-    """Return the constant of a plain form; `CorruptionError` if it is not valid."""
+    """Decode a constant of the IR. Raises `CorruptionError` if it is invalid."""
     if depth > DEPTH_MAX:
         raise CorruptionError("a constant of the program is nested too deeply")
     if plain is None or type(plain) in (bool, str, bytes):
@@ -155,7 +158,7 @@ def decode_value(plain: Any, depth: int = 0) -> Value:
 
 
 def pairs_of(pairs: Any) -> list[tuple[str, Any]]:
-    """Return pairs of the plain form; `CorruptionError` if they are not pairs."""
+    """Return a list of ``[key, value]`` pairs as tuples. Raises `CorruptionError` if it is malformed."""
     if type(pairs) is not list:
         raise damaged("a list of pairs")
     found = []
@@ -169,7 +172,7 @@ def pairs_of(pairs: Any) -> list[tuple[str, Any]]:
 
 
 def query_slots(cells: Node, expr: Any) -> int:
-    """Return how large the frame of a query is: its cells, and what its comprehensions go through."""
+    """Return the frame size of a query: its checkpoints plus the variables of its comprehensions."""
     most = len(cells)
     todo = [expr]
     while todo:
@@ -185,9 +188,9 @@ def query_slots(cells: Node, expr: Any) -> int:
 
 
 def errors_read(*blocks: Node) -> set[str]:
-    """Return the errors whose fields a pattern takes from `outcome.Failed`.
+    """Return the names of the errors whose fields are read by an `outcome.Failed` pattern.
 
-    Only a program that has such a pattern keeps the fields in its outcomes, as ``details``.
+    Only a program with such a pattern stores error fields in its outcomes, as ``details``.
     """
     found, todo = set(), [*blocks]
     while todo:
@@ -202,5 +205,5 @@ def errors_read(*blocks: Node) -> set[str]:
 
 
 def damaged(what: str) -> CorruptionError:
-    """Return the error of stored bytes that no compiler has written."""
+    """Return the error for a malformed part of a stored program."""
     return CorruptionError(f"{what} is not what a compiler writes")

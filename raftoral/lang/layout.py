@@ -1,11 +1,11 @@
-"""Documents that know where lines may break, and the printer that chooses: Wadler's algebra.
+"""A pretty printer based on Wadler's document algebra, independent of the `.rwf` syntax.
 
-A document is text, a place to break, an indented part, or a group that is printed flat if it fits
-and broken otherwise. Comments hang on tokens: one that ends its line is held back until the line
-ends, one with lines of its own comes before its token. Nothing here knows the language.
+A document is text, a possible line break, an indented part, or a group, which is printed flat if it fits and with
+line breaks otherwise. Comments are attached to tokens: a trailing comment is deferred to the end of the line, and
+a comment on its own line is printed before its token.
 
-Source: P. Wadler, "A prettier printer", 2003; the loop over a stack of commands is C. Lindig's,
-"Strictly pretty", 2000, so that no nesting needs a deep Python stack.
+Source: P. Wadler, "A prettier printer", 2003. The loop over a stack of commands, which avoids recursion, is from
+C. Lindig, "Strictly pretty", 2000.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ INDENT: Final = 2
 
 @dataclass(slots=True, eq=False)
 class Comment:
-    """One comment; ``blank`` says whether an empty line stands before it."""
+    """A comment. ``blank`` is true if a blank line precedes it."""
 
     text: str
     blank: bool
@@ -26,9 +26,9 @@ class Comment:
 
 @dataclass(slots=True, eq=False)
 class Tok:
-    """One token: ``lead`` are comments on lines of their own before it, ``trail`` those behind it.
+    """A token with its comments: ``lead`` on the lines before it, and ``trail`` after it on the same line.
 
-    ``blank`` says whether an empty line stands before the token itself, behind its comments.
+    ``blank`` is true if a blank line directly precedes the token, after any leading comments.
     """
 
     text: str
@@ -40,21 +40,21 @@ class Tok:
 
 @dataclass(slots=True, eq=False)
 class Cat:
-    """Parts one after the other."""
+    """A concatenation of parts."""
 
     parts: list[Doc]
 
 
 @dataclass(slots=True, eq=False)
 class Indent:
-    """A part whose lines begin deeper."""
+    """A part whose lines are indented one more level."""
 
     part: Doc
 
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """A part that is printed on one line if it fits; never if ``broken``."""
+    """A part that is printed on one line if it fits, unless ``broken`` is set."""
 
     part: Doc
     broken: bool = False
@@ -62,7 +62,7 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line end where the group around it is broken, ``flat`` where it is not."""
+    """A line break if the enclosing group is broken, and the text ``flat`` otherwise."""
 
     flat: str = " "
     blank: bool = False
@@ -70,21 +70,21 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Hard:
-    """A line end in any case; ``blank`` puts an empty line before it."""
+    """An unconditional line break. ``blank`` adds a blank line."""
 
     blank: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """A text that is only there where the group around it is broken: a trailing comma."""
+    """Text that is printed only if the enclosing group is broken, such as a trailing comma."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Trail:
-    """Comments that are held back until the line ends."""
+    """Comments that are deferred to the end of the line."""
 
     texts: tuple[str, ...]
 
@@ -93,19 +93,19 @@ Doc: TypeAlias = "str | Tok | Cat | Indent | Group | Line | Hard | Broken | Comm
 
 
 class Printer:
-    """Prints one document; afterwards ``tokens`` and ``comments`` hold what was printed."""
+    """Prints one document. Afterwards, ``tokens`` and ``comments`` list what was printed."""
 
     def __init__(self, width: int) -> None:
         self._width = width
         self._done: list[str] = []
         self._line = ""
-        # Comments that wait for the end of the line, and what the next line begins with.
+        # Comments deferred to the end of the current line.
         self._held: list[str] = []
         self.tokens: list[Tok] = []
         self.comments: list[str] = []
 
     def print(self, doc: Doc) -> str:
-        """Return the text, which ends with one line end."""
+        """Return the document as text that ends in a single newline."""
         todo: list[tuple[int, bool, Doc]] = [(0, True, doc)]
         while todo:
             depth, broken, one = todo.pop()
@@ -151,7 +151,7 @@ class Printer:
         self._held += token.trail
 
     def _put(self, text: str, depth: int) -> None:
-        # Nothing but a comma comes between a piece of text and the comment that ends its line.
+        # Only a comma may be printed between a token and its trailing comment.
         if self._held and text.strip() and text != ",":
             self._end(depth if self._line.rstrip().endswith("}") else depth + INDENT)
             text = text.lstrip()
@@ -177,7 +177,7 @@ class Printer:
         self._line = " " * depth
 
     def _fits(self, part: Doc, rest: list[tuple[int, bool, Doc]]) -> bool:
-        """Return whether ``part``, flat, and what follows it up to a line end fit into the line."""
+        """Return whether ``part`` fits on the line when flat, with what follows up to the next line break."""
         left = self._width - len(self._line)
         following = len(rest)
         todo: list[tuple[bool, Doc]] = [(False, part)]

@@ -1,8 +1,7 @@
-"""The Pygments lexer of the language: reports, the debugger, and pages made by Sphinx or MkDocs.
+"""The Pygments lexer for `.rwf`, used by editors, the console, the debugger, and Sphinx or MkDocs pages.
 
-Found by the name ``rwf`` through the entry point ``pygments.lexers``. Words that make events are
-`Keyword.Reserved`, so that a style can let them stand out. It paints any text, also a broken one.
-The only Pygments.
+It is registered as ``rwf`` under the entry point ``pygments.lexers``, and accepts invalid source too. Keywords
+that write events are `Keyword.Reserved`, so that a style can emphasize them.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from raftoral.lang.words import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-# A word behind a dot, before a colon or before a single `=` is a name.
+# A word after a dot, before a colon or before a single `=` is a name, not a keyword.
 _NAMED = r"(?=[ \t\r\n]*(?::|=(?![=>])))"
 
 
@@ -36,7 +35,7 @@ def _words(group: tuple[str, ...]) -> words:
 
 
 class RwfLexer(RegexLexer):
-    """Paints `.rwf` programs."""
+    """Highlights `.rwf` source."""
 
     name = "Raftoral workflow"
     aliases: ClassVar = ["rwf"]
@@ -109,11 +108,11 @@ _MEANT: Final[tuple[tuple[Any, str, tuple[str, ...]], ...]] = (
     (t.Number, "number", ()),
     (t.Literal.Date, "number", ()),
 )
-"""What editors call the tokens, the first that fits; and how they mark them."""
+"""Maps Pygments token types to an editor's token type and modifiers. The first match wins."""
 
 
 def pieces(text: str, *, python: bool = False) -> Iterator[tuple[int, str, str, tuple[str, ...]]]:
-    """Yield what an editor paints: where, which text, as what, and how marked; no punctuation."""
+    """Yield the offset, text, type and modifiers of each token to highlight. Punctuation is skipped."""
     for start, token, value in (
         get_lexer_by_name("python") if python else RwfLexer()
     ).get_tokens_unprocessed(text):

@@ -1,8 +1,8 @@
-"""What every node of the tree is: named places that are set once, equal by their values.
+"""The `node` decorator, for immutable classes with named fields that compare by value.
 
-The same as ``@dataclass(frozen=True, slots=True)``, which writes and compiles six methods for each
-class: for the hundred classes of the tree that took 30 ms of every start, and this takes 4. Types,
-reports and what else every check brings along are made the same way.
+It is equivalent to ``@dataclass(frozen=True, slots=True)``, but faster to import. A dataclass generates and
+compiles six methods, which costs 30 ms for the hundred classes of the syntax tree; this takes 4 ms. Types,
+diagnostics and the other classes that every check loads use it too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True)
 def node(plain: type[T]) -> type[T]:
-    """Make a class with annotated places a node; a value that is given to one is its default."""
+    """Turn a class with annotated fields into a node. A value assigned in the class body is the field's default."""
     names = tuple(plain.__annotations__)
     body = {k: v for k, v in vars(plain).items() if k not in ("__dict__", "__weakref__")}
     defaults = {name: body.pop(name) for name in names if name in body}
@@ -26,7 +26,7 @@ def node(plain: type[T]) -> type[T]:
 
 
 def changed(one: T, **places: Any) -> T:
-    """Return a node with some places set to something else."""
+    """Return a copy of a node with the given fields replaced."""
     kept: Any = one
     return type(one)(**{name: getattr(kept, name) for name in kept.__match_args__} | places)
 

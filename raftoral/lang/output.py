@@ -1,7 +1,7 @@
-"""Reports as plain maps for programs: a list of findings, or SARIF 2.1.0.
+"""Machine-readable output of diagnostics: a list of findings, or SARIF 2.1.0.
 
-SARIF is the format that code hosts and editors read; only what they need of it is written. Serves
-every tool that reports `Diagnostic`s, for a source in any language.
+SARIF is the format that code hosts and editors read; only the parts that they need are written. Any tool that
+produces `Diagnostic` objects can use this module, whatever the source language.
 """
 
 from __future__ import annotations
@@ -19,41 +19,41 @@ SARIF_VERSION: Final = "2.1.0"
 
 
 class Report(Protocol):
-    """What was found in one file."""
+    """The diagnostics of one file."""
 
     @property
     def source(self) -> Source:
-        """The file, as it was read."""
+        """The file that was checked."""
 
     @property
     def diagnostics(self) -> tuple[Diagnostic, ...]:
-        """What is wrong with it, in the order of its text."""
+        """Its diagnostics, in source order."""
 
 
 class Page(Protocol):
-    """What a code means."""
+    """The documentation of a diagnostic code."""
 
     @property
     def title(self) -> str:
-        """The code in a few words."""
+        """A short description."""
 
     @property
     def why(self) -> str:
-        """Why it is reported."""
+        """The explanation of the rule."""
 
     @property
     def wrong(self) -> str:
-        """An example that gets it."""
+        """An example that triggers the diagnostic."""
 
     @property
     def right(self) -> str:
-        """The same without."""
+        """The corrected example."""
 
 
 def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
-    """Return one map a finding: code, severity, message, file, places, help, notes and fixes.
+    """Return a dict for each diagnostic: code, severity, message, file, location, help, notes and fixes.
 
-    Lines and columns count from 1; ``end_line`` and ``end_column`` are the first place behind it.
+    Lines and columns start at 1. ``end_line`` and ``end_column`` are exclusive.
     """
     return [
         {
@@ -83,7 +83,7 @@ def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
 
 
 def place(span: Span, source: Source) -> dict[str, int]:
-    """Return where a piece of a source begins and ends."""
+    """Return the lines and columns at which a span starts and ends."""
     line, column = source.place(span.start)
     end_line, end_column = source.place(span.end)
     return {"line": line, "column": column, "end_line": end_line, "end_column": end_column}
@@ -92,7 +92,7 @@ def place(span: Span, source: Source) -> dict[str, int]:
 def sarif(
     reports: Iterable[Report], pages: Mapping[str, Page], tool: str, version: str
 ) -> dict[str, Any]:
-    """Return a SARIF log of one run of a tool, of that version of the library."""
+    """Return a SARIF log with a single run of ``tool``. ``version`` is the library's version."""
     reports = list(reports)
     used = sorted({one.code for report in reports for one in report.diagnostics})
     rules = [

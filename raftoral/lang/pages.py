@@ -1,7 +1,7 @@
-"""One page for each code of the compiler: what it means, a wrong example and the right one.
+"""Loads the page that explains each diagnostic code, with a wrong and a corrected example.
 
-The pages are `grammar/codes/*.md`, to be read there too. Tests prove that each wrong example gets its
-code, that each right one gets nothing, and that every code that can be reported has a page.
+The pages are `grammar/codes/*.md`. Tests check that each wrong example triggers its code, that each corrected
+example compiles cleanly, and that every code has a page.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _FENCE = re.compile(r"^```(\w+)(?: (\S+))?\n(.*?)^```$", re.MULTILINE | re.DOTAL
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """A program, the files that it imports by their path, and the application beside it, if any."""
+    """An example program. ``files`` holds its imports and its Python application, if any, by path."""
 
     text: str
     files: Mapping[str, str]
@@ -30,7 +30,7 @@ class Example:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """The page of one code; ``text`` is all of it, as Markdown."""
+    """The page of one code. ``text`` is the complete Markdown."""
 
     code: str
     title: str
@@ -40,18 +40,18 @@ class Page:
 
     @property
     def wrong(self) -> str:
-        """The example that gets the code; empty where none could be printed."""
+        """The example that triggers the code. Empty if it is too large to print."""
         return self.examples[0].text
 
     @property
     def right(self) -> str:
-        """The same, corrected."""
+        """The corrected example."""
         return self.examples[1].text
 
 
 @functools.cache
 def pages() -> Mapping[str, Page]:
-    """Return the page of every code of the compiler, in the order of the codes."""
+    """Return the pages of all compiler codes, sorted by code."""
     files = sorted((asset("grammar") / "codes").glob("RWF*.md"))
     found = [_page(path.read_text(encoding="utf-8")) for path in files]
     return {page.code: page for page in found}

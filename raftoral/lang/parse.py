@@ -1,7 +1,7 @@
-"""Text to syntax tree: the reductions of the LALR parser (`tree`) make the nodes of `ast`.
+"""Parses source into a syntax tree. The LALR parser builds the `ast` nodes in its `reductions`.
 
-Spans come from tokens, since asking lark to track them costs a third of the speed. If the text does
-not parse, `teaching` reads it again to explain why.
+Spans are computed from tokens, because lark's own position tracking costs a third of the speed. If the source
+does not parse, `recovery` scans it again to diagnose the error.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ if TYPE_CHECKING:
 WORDS_MAX: Final = 30_000
 BRACKETS_MAX: Final = 256
 NAME_MAX: Final = 100
-"""Names are parts of the paths of steps, which have a bound too."""
+"""Names become parts of step paths, whose length is limited."""
 
 _WORD = re.compile(r"\w+|[^\w\s]")
 _LONG_NAME = re.compile(rf"\b[A-Za-z_]\w{{{NAME_MAX},}}")
 _BRACKET = re.compile(r"[()\[\]{}]")
 _HIDDEN = re.compile("[\u202a-\u202e\u2066-\u2069]")
-"""What turns letters around, so that people read something else than the machine."""
+"""Bidirectional control characters, which make source look different from what the parser reads."""
 
 TEXT_BYTES_MAX: Final = 256 * 1024
 
 
 def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> ast.File | None:
-    """Return the tree of ``source``; None if it does not parse. Without ``explain`` there may be no report then."""
+    """Return the syntax tree, or None on a syntax error. The error may go unreported if ``explain`` is false."""
     tree = cast("ast.File | None", _parsed(source, diagnostics, "start"))
     if tree is None and explain and bounded(source, diagnostics):
         for one in explained(source).reports:
@@ -53,14 +53,14 @@ def explained(
     judge: Callable[[str], set[int] | None] | None = None,
     refuted: Collection[int] = (),
 ) -> Explanation:
-    """Return why a text that is `bounded` does not parse; it has no reports if the text does."""
-    from raftoral.lang.recovery.syntax import Explanation  # Most texts never need it.
+    """Diagnose the syntax errors of a source that passed `bounded`. A valid source yields no diagnostics."""
+    from raftoral.lang.recovery.syntax import Explanation  # lazy: valid source never needs it
 
     return Explanation(_parser(), parseable(source), judge, refuted)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
-    """Return the tree of a text that is one expression; None after a report."""
+    """Parse a single expression. Returns None if an error was reported."""
     return cast("ast.Expr | None", _parsed(source, diagnostics, "single_expr"))
 
 
@@ -105,7 +105,7 @@ def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
 
 def bounded(source: Source, diagnostics: Diagnostics) -> bool:
-    """Return whether a text is worth reading; report one that is too large or nested too deeply."""
+    """Return whether a source is within the size and nesting limits, and report an error if it is not."""
     text = source.text
     if len(text.encode("utf-8", "replace")) > TEXT_BYTES_MAX:
         message = f"the text is larger than {TEXT_BYTES_MAX // 1024} KiB"

@@ -1,6 +1,6 @@
-"""Reading a source: parse it and check it, with everything there is to say about it.
+"""The compiler's front end: parses and checks a source, and collects its diagnostics.
 
-The half of `compile` that tools need: it knows neither how runs are evaluated nor what is stored.
+This is the part of `compile` that tools need. It does not evaluate runs or serialize units.
 """
 
 from __future__ import annotations
@@ -26,16 +26,15 @@ if TYPE_CHECKING:
 
 TRIES_MAX: Final = 150
 LETTERS_TRIED_MAX: Final = 400_000
-"""How many changed texts are checked to find the causes of errors, and how long they are together."""
+"""Limits on the candidate fixes that error recovery checks: their number, and their total characters."""
 
 
 @node
 class Read:
-    """What a source says: its units (none if anything must be corrected), tests, and the reports.
+    """The result of checking a source: its units (none if there are errors), tests and diagnostics.
 
-    ``sources`` are the files that it imports, by their path from its own folder, ``types`` those of
-    its values, by where their names are declared. ``file`` is None if the text
-    does not parse.
+    ``sources`` holds the imported files by path, relative to the source's directory. ``types`` holds the type of
+    each variable, keyed by the span of its declaration. ``file`` is None if the source does not parse.
     """
 
     units: tuple[Unit, ...]
@@ -48,7 +47,7 @@ class Read:
 
 
 def read(source: Source, load: Callable[[str], Source | None] | None = None) -> Read:
-    """Return what a clean source says; ``load`` gives the files that it imports, by their path."""
+    """Parse and check a clean source, with error recovery. ``load`` reads imported files by path."""
     found = checked(source, load)
     if (found.file is not None and not found.diagnostics.has_errors) or not bounded(
         source, Diagnostics()
@@ -63,7 +62,7 @@ def read(source: Source, load: Callable[[str], Source | None] | None = None) -> 
 
 
 class _Teacher:
-    """Finds the causes of a source's errors by checking changed texts, within a bound on that work."""
+    """Finds the root causes of errors by checking candidate fixes, within a work budget."""
 
     def __init__(
         self, source: Source, load: Callable[[str], Source | None] | None, found: Read
@@ -74,7 +73,7 @@ class _Teacher:
         self._weigh(found)
 
     def _weigh(self, found: Read) -> None:
-        """Stop trying if a check has met a bound, or has very much to say."""
+        """Drop the remaining budget if a check hit a limit or produced very many diagnostics."""
         is_heavy = any(
             one.code in ("RWF0218", "RWF0403", "RWF0404") for one in found.diagnostics.all()
         )
@@ -82,7 +81,7 @@ class _Teacher:
             self._left = 0
 
     def _tried(self, text: str) -> Read | None:
-        """Return what another text says; None if it does not parse, or no tries are left."""
+        """Check a candidate text. Returns None if it does not parse or the budget is used up."""
         if text not in self._known:
             if not self._left:
                 return None
@@ -108,7 +107,7 @@ class _Teacher:
         return [*taught(source, found.diagnostics.all(), symbols, self._reports_of)]
 
     def _errors_behind(self, text: str) -> tuple[Source, list[Diagnostic]]:
-        """Return a text with corrected syntax, and its errors."""
+        """Check a text whose syntax errors were repaired, and return it with its remaining errors."""
         mended = Source(self._source.path, text)
         if (found := self._tried(text)) is None:
             return mended, []
@@ -116,7 +115,7 @@ class _Teacher:
         return mended, [one for one in self._taught(mended, found) if one.severity == "error"]
 
     def reports(self) -> list[Diagnostic]:
-        """Return one report for each cause."""
+        """Return one diagnostic per root cause."""
         from raftoral.lang.recovery.behind import independent, refuted
 
         syntax = explained(self._source, self._wrong_lines)
@@ -130,7 +129,7 @@ class _Teacher:
 
 
 def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read:
-    """Return `read` without the search for causes: a text that does not parse may have no report."""
+    """Like `read`, but without error recovery. A syntax error may produce no diagnostic."""
     found = _checked(source, Program(load or _nothing))
     if warnings := deprecated.needless_tests(found.diagnostics.all()):
         earlier = _checked(source, Program(load or _nothing, narrows_variables=False))

@@ -1,6 +1,6 @@
-"""Diagnostics as plain text: file:line:column, the lines, the carets, what to do.
+"""Formats diagnostics as plain text, with file:line:column, source lines, carets and help.
 
-Knows no terminal and no colour; a front end may colour the words it finds.
+The output has no terminal escapes. A front end may add color.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _LINES_MAX = 6
 
 
 def render(one: Diagnostic, source: Source) -> str:
-    """Return the report as text, without a final newline."""
+    """Format a diagnostic, without a final newline."""
     marks: dict[int, list[tuple[int, int, str, str]]] = {}
     for label, sign in [(Label(one.span, one.label), "^"), *((more, "-") for more in one.labels)]:
         line, column = source.place(label.span.start)
@@ -43,7 +43,7 @@ def render(one: Diagnostic, source: Source) -> str:
         shown = text if len(text) <= _LINE_MAX else text[:_LINE_MAX] + " ..."
         out.append(f"{number:>{gutter}} | {shown}".rstrip())
         for at, length, sign, words in sorted(marks[number], reverse=True):
-            # The caret stays under its character when the line has tabs.
+            # Copy tabs into the padding, so that the caret stays aligned.
             pad = "".join("\t" if c == "\t" else " " for c in text[: at - 1])
             out.append(f"{blank} {pad[:_LINE_MAX]}{sign * min(length, _LINE_MAX)} {words}".rstrip())
         before = number
@@ -56,7 +56,7 @@ def render(one: Diagnostic, source: Source) -> str:
 
 
 def _corrected(one: Diagnostic, source: Source) -> list[str]:
-    """Return the lines as the first fix of an error leaves them."""
+    """Return help lines that show the source after an error's first fix."""
     if not one.fixes or one.severity != "error":
         return []
     edits = one.fixes[0].edits
@@ -78,10 +78,10 @@ def _corrected(one: Diagnostic, source: Source) -> list[str]:
 
 
 def harmless(line: str) -> str:
-    """Return a line that no terminal takes for a command; every character keeps its place."""
+    """Replace unprintable characters one for one, so that a terminal cannot interpret them as escapes."""
     return "".join(c if c.isprintable() or c == "\t" else "\ufffd" for c in line)
 
 
 def render_all(diagnostics: Iterable[Diagnostic], source: Source) -> str:
-    """Return all reports, each followed by an empty line; empty for none."""
+    """Format diagnostics, each followed by a blank line. Returns "" if there are none."""
     return "".join(render(one, source) + "\n\n" for one in diagnostics)

@@ -1,9 +1,9 @@
-"""The contextual lexer of the parser, made so that a start costs little.
+"""A contextual lexer for the parser that is cheaper to construct than lark's.
 
-Lark makes a lexer for each state of the parser, and for each one a regular expression that holds the
-words of the language, one by one. Here a lexer is made for a state that is reached; words are looked
-up in a map, and what is left, the signs and the literals, is one expression for all states that
-accept the same. That is a fifth of the work, and matches the same tokens: a test compares the two.
+Lark builds a lexer for every parser state up front, each with a regular expression that lists the keywords. Here
+a lexer is built only when its state is reached. Keywords are looked up in a dict, and states that accept the same
+symbols and literals share one regular expression. That takes a fifth of the work. A test checks that both lexers
+produce the same tokens.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _WORD: Final = r"(?P<NAME>[a-z_][A-Za-z0-9_]*)"
 
 
 class StateLexer(ContextualLexer):
-    """Lark's contextual lexer over lexers that are made when their state is reached."""
+    """Lark's contextual lexer, with each state's lexer built on first use."""
 
     def __init__(
         self, conf: LexerConf, states: Mapping[int, Collection[str]], always_accept: object = ()
@@ -35,8 +35,8 @@ class StateLexer(ContextualLexer):
         self._shared = shared
 
     @property
-    def root_lexer(self) -> Any:  # type: ignore[override]  # lark's own is made at once
-        """Return the lexer that knows every terminal, for what no state accepts."""
+    def root_lexer(self) -> Any:  # type: ignore[override]  # lark builds it eagerly
+        """The lexer for all terminals, used for input that the current state rejects."""
         return self._shared.lexer(frozenset(self._shared.places))
 
 
@@ -51,7 +51,7 @@ class _Lexers(dict[int, "_Lexer"]):
 
 
 class _Shared:
-    """What all lexers of a parser have in common."""
+    """The terminals and caches that all lexers of a parser share."""
 
     def __init__(self, conf: LexerConf) -> None:
         self.conf = conf
@@ -66,13 +66,13 @@ class _Shared:
         self._signs: dict[tuple[str, ...], re.Pattern[str]] = {}
 
     def lexer(self, accepts: frozenset[str]) -> _Lexer:
-        """Return the lexer of all states that accept the same."""
+        """Return the lexer for the states that accept exactly these terminals."""
         if accepts not in self._lexers:
             self._lexers[accepts] = _Lexer(self, self.ignored | accepts & self.places.keys())
         return self._lexers[accepts]
 
     def signs(self, names: tuple[str, ...]) -> re.Pattern[str]:
-        """Return the expression for a word and for the other terminals, in their order."""
+        """Return a regular expression that matches the named terminals, in order, or else a word."""
         if names not in self._signs:
             parts = [f"(?P<{name}>{self.places[name].pattern.to_regexp()})" for name in names]
             self._signs[names] = re.compile("|".join([*parts, _WORD]))
@@ -80,7 +80,7 @@ class _Shared:
 
 
 class _Lexer(BasicLexer):
-    """The lexer of a set of terminals."""
+    """The lexer for one set of terminals."""
 
     def __init__(self, shared: _Shared, names: frozenset[str]) -> None:
         self.ignore_types = shared.ignored
@@ -97,11 +97,11 @@ class _Lexer(BasicLexer):
 
     @property
     def scanner(self) -> Any:
-        """Return what lark asks for the types that could have come."""
+        """The object from which lark reads ``allowed_types`` for its errors."""
         return self
 
     def match(self, text: TextSlice[str], pos: int) -> tuple[str, str] | None:
-        """Return the text and the type of the token at a place, or None."""
+        """Return the text and type of the token at ``pos``, or None."""
         found = self._match(text.text, pos, text.end)
         if found is None:
             return None

@@ -1,4 +1,4 @@
-"""The variables in sight while a body is checked, block by block."""
+"""Tracks the variables in scope, block by block, while a body is checked."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ ROLES: Final = {
     "loop": "given by the loop or pattern",
     "catch": "the error that was caught",
 }
-"""How people call the roles."""
+"""A description of each role, for diagnostics."""
 
 
 @dataclass(slots=True)
 class Variable:
-    """A variable of one body: its place in the frame, its type, and what may be done to it.
+    """A variable: its slot in the frame, its type, and its role, which determines whether it can be assigned.
 
-    ``branch`` is the branch that declares it, the only one that may assign to it. ``first`` and
-    ``last`` are the statements between which a debugger shows it; -1 is never.
+    Only the declaring ``branch`` may assign to it. ``first`` and ``last`` are the numbers of the statements
+    between which a debugger shows it; -1 means never.
     """
 
     name: Ident
@@ -54,12 +54,12 @@ class Variable:
 
 @dataclass(slots=True)
 class Scope:
-    """The variables in sight, innermost block last; slots are never used twice."""
+    """The variables in scope, innermost block last. Slots are never reused."""
 
     diagnostics: Diagnostics
     where: str
     hint: str = ""
-    """What to say about a name that is not in sight, beside its place."""
+    """Help to add to the diagnostic for an undefined name."""
     branch: int = 0
     blocks: list[dict[str, Variable]] = field(default_factory=lambda: [{}])
     ahead: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
@@ -73,12 +73,12 @@ class Scope:
         return None
 
     def open(self) -> None:
-        """Begin a block."""
+        """Enter a block."""
         self.blocks.append({})
         self.ahead.append(frozenset())
 
     def declare(self, name: Ident, kind: Type, role: Role) -> Variable:
-        """Add a variable to the innermost block; a reserved or taken name is reported."""
+        """Add a variable to the innermost block. Reports a name that is reserved or already declared."""
         _check_reserved(name, self.diagnostics, assigned=role in ("var", "checkpoint"))
         before = self.find(name.text)
         if before is not None:
@@ -96,18 +96,18 @@ class Scope:
         return variable
 
     def hidden(self, kind: Type) -> int:
-        """Return a slot for the evaluator's own use."""
+        """Allocate an unnamed slot for the evaluator, and return its number."""
         nobody = ast.Ident(Span(0, 0), "")
         variable = Variable(nobody, kind, len(self.everything) + 1, "loop", used=True)
         self.everything.append(variable)
         return variable.slot
 
     def names(self) -> list[str]:
-        """Return the names in sight."""
+        """Return the names in scope."""
         return [name for block in self.blocks for name in block]
 
     def unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
-        """Report a name that is not in sight: unknown, or declared further down."""
+        """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended."""
         if any(name in names for names in self.ahead):
             message = f"`{name}` is used before it has a value"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
@@ -137,10 +137,10 @@ class Scope:
 
 
 def _check_reserved(name: Ident, diagnostics: Diagnostics, *, assigned: bool) -> None:
-    """Report a name that is a word of the language.
+    """Report a keyword that is used as a variable name.
 
-    A word that never begins an expression may name what is not assigned to: where a statement
-    begins, the parser would take it for the word.
+    A keyword that never starts an expression may name a variable that is never assigned to. In an assignment the
+    name starts a statement, where the parser would read it as the keyword.
     """
     if name.text not in (keywords() if assigned else HARD):
         return

@@ -1,7 +1,6 @@
-"""One source text: the only place that knows lines and columns.
+"""Source text, and the conversion of offsets to lines and columns.
 
-Every later stage speaks of a `Span`, two offsets into the text; people are shown lines and columns,
-both counted from 1.
+Later stages use only a `Span`, a pair of offsets. Lines and columns are for display, and both start at 1.
 """
 
 from __future__ import annotations
@@ -14,18 +13,18 @@ from raftoral.textfiles import decode, to_lf
 
 
 class Span(NamedTuple):
-    """A piece of the text: offsets ``start`` (inclusive) and ``end`` (exclusive)."""
+    """A range of the text, from offset ``start`` (inclusive) to ``end`` (exclusive)."""
 
     start: int
     end: int
 
     def to(self, other: Span) -> Span:
-        """Return the span from the start of this one to the end of ``other``."""
+        """Return the span from the start of this span to the end of ``other``."""
         return Span(self.start, other.end)
 
 
 class Source:
-    """A text and where it came from; ``path`` is for people and never opened."""
+    """The text of a file. ``path`` is only displayed, never opened."""
 
     __slots__ = ("_starts", "path", "text")
 
@@ -36,12 +35,12 @@ class Source:
 
     @classmethod
     def from_bytes(cls, path: str, data: bytes) -> Source:
-        """Return the source of a file's bytes; what cannot be decoded becomes U+FFFD and is reported."""
+        """Decode a file's bytes. Invalid sequences become U+FFFD, which the parser reports."""
         return cls(path, decode(data, "replace"))
 
     @property
     def starts(self) -> list[int]:
-        """The offsets at which the lines begin."""
+        """The offset at which each line starts."""
         if self._starts is None:
             starts = [0]
             find = self.text.find
@@ -53,20 +52,20 @@ class Source:
         return self._starts
 
     def place(self, offset: int) -> tuple[int, int]:
-        """Return line and column of ``offset``, both from 1."""
+        """Return the line and column of ``offset``, both starting at 1."""
         line = bisect_right(self.starts, offset)
         return line, offset - self.starts[line - 1] + 1
 
     def line(self, number: int) -> str:
-        """Return the text of line ``number`` (from 1) without its end."""
+        """Return the text of line ``number`` (starting at 1), without its newline."""
         start = self.starts[number - 1]
         end = self.text.find("\n", start)
         return self.text[start:] if end < 0 else self.text[start:end]
 
     def clean(self) -> Source:
-        """Return the form that is read: LF ends, no trailing blanks, one final newline.
+        """Normalize the text for parsing: LF line endings, no trailing whitespace, one final newline.
 
-        Lines and columns of what remains do not move.
+        The remaining characters keep their lines and columns.
         """
         lines = to_lf(self.text).split("\n")
         text = "\n".join(line.rstrip(" \t") for line in lines).rstrip("\n") + "\n"
@@ -76,9 +75,9 @@ class Source:
 QUIET: Final = re.compile(
     r'"""[\s\S]*?(?:"""|\Z)|"(?!"")(?:\\.|\{(?:[^{}"\n]|"(?:\\.|[^"\\\n{}])*+")*+\}|[^"\\\n])*+"?|#[^\n]*'
 )
-"""A string, also one that is not closed, or a comment."""
+"""Matches a comment or a string, including an unterminated string."""
 
 
 def quiet_text(text: str) -> str:
-    """Return ``text`` with strings and comments blanked, so that every bracket counts."""
+    """Return ``text`` with strings and comments replaced by spaces, so that only code remains."""
     return QUIET.sub(lambda found: re.sub(".", " ", found[0]), text)

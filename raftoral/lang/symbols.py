@@ -1,8 +1,8 @@
-"""What a file names and where it is used: for hover, definitions, references and renaming.
+"""The symbol index of a file, for hover, go-to-definition, references and renaming.
 
-Made from the syntax tree, but for the uses of fields, so that it is there while something is still wrong. Statements that
-open a scope are named here; everything else is walked through place by place, so new kinds of nodes
-come along.
+Except for the uses of fields, it is built from the syntax tree alone, so it also works for a file with type
+errors. Nodes that declare or use names are handled explicitly. All others are traversed generically, so a new
+kind of node usually needs no change here.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ _DEFINED: Final[dict[type, Kind]] = {
     ast.WorkflowDef: "workflow", ast.Import: "file",
 }  # fmt: skip
 _MEMBERS: Final[dict[type, Kind]] = {ast.Param: "field", ast.Variant: "case", ast.Branch: "branch"}
-"""What is named behind a dot or before a colon, and is never in sight by itself."""
+"""Members, which are named after a dot or before a colon and are never in scope by themselves."""
 
-# Which kinds of definitions a name may mean, by where it stands.
+# The kinds of definition that a capitalized name can refer to.
 _TYPES: Final = ("record", "enum", "error", "constant")
 
 
 @dataclass(slots=True, eq=False)
 class Symbol:
-    """One thing with a name: where it is declared, all of what declares it, and its uses.
+    """A named entity: the span of its name, the node that declares it, and its uses.
 
-    ``uses`` begin with the declaration. ``scope`` is where the name may be used; None is the file.
+    The first of ``uses`` is the declaration. ``scope`` is where the name is visible; None means the whole file.
     """
 
     kind: Kind
@@ -55,11 +55,11 @@ class Index:
     """The symbols of a file."""
 
     def __init__(self, file: ast.File, mentions: Iterable[Mention] = ()) -> None:
-        """``mentions`` are the checker's: only types say which field a name means."""
+        """Index a file. ``mentions`` come from the checker, because resolving a field requires types."""
         self.symbols: list[Symbol] = []
         self._globals: dict[tuple[Kind, str], Symbol] = {}
         self._blocks: list[dict[str, Symbol]] = []
-        # Inputs by what takes them, and the arguments that name them.
+        # Parameters by their workflow or function, and the named arguments that refer to them.
         self._inputs: dict[tuple[Kind, str], list[Symbol]] = {}
         self._named: list[tuple[Kind, str, ast.Ident]] = []
         for item in file.items:
@@ -72,7 +72,7 @@ class Index:
             for one in self._inputs.get((kind, taker), ()):
                 if one.name == name.text:
                     one.uses.append(name.span)
-        # By the very node, since another file may have one of the same name at the same offset.
+        # Key by node identity, because another file may have the same name at the same offset.
         declared = {
             id(one.node.name): one
             for one in self.symbols
@@ -84,7 +84,7 @@ class Index:
                 declared[id(meant)].uses.append(each.name.span)
 
     def at(self, offset: int) -> Symbol | None:
-        """Return what is named at an offset."""
+        """Return the symbol at an offset, or None."""
         found = [
             (use.end - use.start, use != one.span, number)
             for number, one in enumerate(self.symbols)
@@ -94,9 +94,10 @@ class Index:
         return self.symbols[min(found)[2]] if found else None
 
     def renamed(self, one: Symbol, name: str) -> dict[Span, str]:
-        """Return what to write where, to give a symbol another name.
+        """Return the replacement text for each span that must change to rename a symbol.
 
-        In the pattern ``Lost(why)`` one word is a field and a value. And one use may mean the fields of several errors.
+        In the pattern ``Lost(why)``, one word is both a field and a binding. One use can also refer to the fields
+        of several errors.
         """
         found = dict.fromkeys(one.uses, name)
         if isinstance(one.node, ast.FieldPattern):
@@ -109,7 +110,7 @@ class Index:
         return dict(sorted(found.items()))
 
     def visible(self, offset: int) -> list[Symbol]:
-        """Return what can be named at an offset, the nearest first."""
+        """Return the symbols in scope at an offset, innermost first."""
         near = [
             one
             for one in self.symbols
@@ -117,14 +118,14 @@ class Index:
         ]
         return sorted(near, key=lambda one: (one.scope is None, -one.span.start))
 
-    # -------------------------------------------------------------- declaring and using
+    # -------------------------------------------------------------- declarations and uses
     def _new(self, kind: Kind, name: ast.Ident, node: Any, scope: Span | None) -> Symbol:
         one = Symbol(kind, name.text, name.span, node, scope, [name.span])
         self.symbols.append(one)
         return one
 
     def _define(self, kind: Kind, name: ast.Ident, item: ast.Item) -> None:
-        """Enter a definition; all versions of a workflow are one thing with one name."""
+        """Add a top-level definition. All versions of a workflow share one symbol."""
         before = self._globals.get((kind, name.text))
         if before is not None and kind == "workflow":
             before.uses.append(name.span)
@@ -158,7 +159,7 @@ class Index:
         if dot and imported is not None:
             imported.uses.append(Span(span.start, span.start + len(alias)))
 
-    # -------------------------------------------------------------- walking
+    # -------------------------------------------------------------- traversal
     def _item(self, item: ast.Item) -> None:
         match item:
             case ast.WorkflowDef(_, _, _, params, result, raises, search, block):
@@ -205,7 +206,7 @@ class Index:
         self._blocks.append({})
         for kind, name, node in declared:
             self._declare(kind, name, node, block.span)
-        # A query may speak of checkpoints that are declared below it.
+        # Visit queries last, because they may refer to checkpoints that are declared below them.
         for statement in sorted(block.statements, key=lambda one: isinstance(one, ast.QueryDef)):
             self._walk(statement, block.span)
         self._blocks.pop()
@@ -215,7 +216,7 @@ class Index:
             self._walk(getattr(node, name), scope)
 
     def _walk(self, node: Any, scope: Span | None = None) -> None:
-        """Enter what a node declares and uses, in a block whose place is ``scope``."""
+        """Index the declarations and uses in a node. ``scope`` is the span of the enclosing block."""
         match node:
             case tuple() if not isinstance(node, Span):
                 for one in node:
@@ -236,7 +237,7 @@ class Index:
                     self._children(node, scope)
 
     def _name(self, node: Any) -> bool:
-        """Enter what stands for something by its name; return whether the node does."""
+        """Index a node that refers to or declares a name. Returns False for other nodes."""
         match node:
             case ast.Name(span, name):
                 if not self._use(name, span):
@@ -247,7 +248,7 @@ class Index:
                 self._refer(name, Span(span.start, span.start + len(name)), *_TYPES)
                 self._walk(arguments)
             case ast.Call(_, ast.Name(_, "calls"), args):
-                for arg in args:  # of a test: it names what was called
+                for arg in args:  # in a test, the argument names an activity or a workflow
                     called = arg.value
                     if isinstance(called, ast.Call):
                         self._walk(called.args)
@@ -272,13 +273,15 @@ class Index:
         return True
 
     def _pattern(self, node: Any, scope: Span | None) -> bool:
-        """Enter a pattern, or a case with one; return whether the node is such."""
+        """Index a pattern or a `case`. Returns False for other nodes."""
         here = scope or Span(0, 0)
         match node:
             case ast.ShapePattern(_, name_, fields):
                 self._refer(name_.text.split(".")[0], _head(name_), *_TYPES)
                 for one in fields or ():
-                    if one.pattern.span == one.name.span:  # `Done(output)`: field and value
+                    if (
+                        one.pattern.span == one.name.span
+                    ):  # `Done(output)`: both a field and a binding
                         self._declare("value", one.name, one, here)
                     else:
                         self._walk(one.pattern, scope)
@@ -295,7 +298,7 @@ class Index:
         return True
 
     def _step(self, node: Any, scope: Span | None) -> bool:
-        """Enter a statement without blocks; return whether the node is one."""
+        """Index a simple statement. Returns False for other nodes."""
         here = scope or Span(0, 0)
         match node:
             case ast.Let(_, name_, type_, value, variable):
@@ -345,7 +348,7 @@ class Index:
         return True
 
     def _nested(self, node: Any, scope: Span | None) -> bool:
-        """Enter a statement with blocks in it; return whether the node is one."""
+        """Index a statement or an arm that contains blocks. Returns False for other nodes."""
         here = scope or Span(0, 0)
         match node:
             case ast.OnArm(_, source, name_, answer, block):
@@ -380,7 +383,7 @@ class Index:
         return True
 
     def _tested(self, node: Any) -> bool:
-        """Enter a part of a test; return whether the node is one."""
+        """Index a test or one of its steps. Returns False for other nodes."""
         match node:
             case ast.Mock(_, name_, answer_) | ast.MockTakes(_, name_, answer_):
                 self._refer(name_.text, name_.span, "activity", "workflow")
@@ -408,7 +411,7 @@ class Index:
         return True
 
     def _inside(self, workflow: str) -> dict[str, Symbol]:
-        """Return what a test of a workflow may speak of: its checkpoints and its mailboxes."""
+        """Return the symbols that a workflow's tests can use: checkpoints, signals, updates, callbacks, queries."""
         one = self._globals.get(("workflow", workflow))
         block = None if one is None else one.node.block
         if block is None:
@@ -446,7 +449,7 @@ def _head(name: ast.Ident) -> Span:
 
 
 def outline(file: ast.File) -> Iterator[tuple[Kind, str, Span, Span]]:
-    """Return kind, name, place of the name and whole extent of what a file defines."""
+    """Yield the kind, name, name span and full span of each top-level definition."""
     for item in file.items:
         kind = _DEFINED.get(type(item))
         if kind is not None and not isinstance(item, ast.TestDef):

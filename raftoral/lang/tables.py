@@ -1,8 +1,8 @@
-"""The parser's tables as JSON, so that a command need not build them from the grammar's text.
+"""Serializes the parser tables as JSON, so that commands need not rebuild them from the grammar.
 
-Building takes a fifth of a second, reading some 20 ms. Where the bytes are kept is the caller's
-business (`Store`): this module opens no file. Bytes that are damaged, or that another grammar or
-another lark made, are worth nothing and said to be so; they are data and never code.
+Building takes about 200 ms, loading about 20 ms. The caller provides the storage (`Store`); this module opens no
+files. Cached bytes are only ever parsed as data. They are ignored if they are corrupt, or were written for
+another grammar or lark version.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ _FORM: Final = "raftoral parser tables 3"
 
 
 class Store(Protocol):
-    """Where bytes are kept between processes. Both methods do their best and never raise."""
+    """A cache that outlives the process. Both methods are best-effort and never raise."""
 
     def read(self, name: str) -> bytes | None:
-        """Return what was kept under ``name``, or None."""
+        """Return the bytes stored under ``name``, or None."""
 
     def write(self, name: str, data: bytes) -> None:
-        """Keep ``data`` under ``name``; all of it or nothing."""
+        """Store ``data`` under ``name``, atomically."""
 
 
 def tables(grammar: str, starts: list[str], store: Store | None) -> Tables:
-    """Return the tables of a grammar, from ``store`` if it has them; kept there otherwise."""
+    """Load the tables of a grammar from ``store``, or build them and write them to it."""
     key = sha256(f"{_FORM}\0{lark.__version__}\0{starts}\0{grammar}".encode()).hexdigest()
     name = f"rwf-{key[:16]}.json"
     kept = None if store is None else store.read(name)
@@ -54,7 +54,7 @@ def tables(grammar: str, starts: list[str], store: Store | None) -> Tables:
 
 
 def _built(grammar: str, starts: list[str]) -> Tables:
-    """Return the tables of a grammar, each state as one row of numbers: token, action, target."""
+    """Build the tables of a grammar. Each state is a flat list of (token, action, target) numbers."""
     parser = Lark(grammar, parser="lalr", lexer="contextual", start=starts, maybe_placeholders=True)
     data, memo = parser.memo_serialize([TerminalDef, Rule])
     table = data["parser"]["parser"]
@@ -72,14 +72,14 @@ def _built(grammar: str, starts: list[str]) -> Tables:
 
 
 def encode(built: Tables, key: str) -> bytes:
-    """Return two lines of JSON: what the tables belong to and their digest, and the tables."""
+    """Return two lines of JSON: a header with the key and a digest, then the tables."""
     body = json.dumps(built, separators=(",", ":"))
     head = {"key": key, "sha256": sha256(body.encode()).hexdigest()}
     return f"{json.dumps(head)}\n{body}\n".encode()
 
 
 def decode(data: bytes, key: str) -> Tables | None:
-    """Return the tables, or None for bytes that are not what `encode` made for this ``key``."""
+    """Return the tables, or None if ``data`` is not the output of `encode` for this ``key``."""
     head, _, rest = data.partition(b"\n")
     body = rest.removesuffix(b"\n")
     try:
@@ -94,13 +94,13 @@ def decode(data: bytes, key: str) -> Tables | None:
 def restore(
     found: Tables, transformer: Transformer[Any, Any] | None, *, keep_all_tokens: bool
 ) -> Lark:
-    """Return a parser with these tables, whose reductions call ``transformer``.
+    """Return a parser that uses these tables and calls ``transformer`` on each reduction.
 
-    With ``keep_all_tokens`` every rule keeps its words and signs, as ``!`` in the grammar does.
+    With ``keep_all_tokens``, every rule keeps its keywords and punctuation, like a ``!`` rule in the grammar.
     """
     memo = _Objects(keep_all_tokens).of(found["memo"])
     blank: Lark = Lark.__new__(Lark)
-    made: Lark = blank._load(  # noqa: SLF001 - `Lark.load` itself takes nothing but a pickle
+    made: Lark = blank._load(  # noqa: SLF001 - `Lark.load` accepts only pickles
         {"data": found["data"], "memo": memo},
         transformer=transformer,
         _plugins={"LALR_Parser": _Parser, "ContextualLexer": StateLexer},
@@ -109,9 +109,9 @@ def restore(
 
 
 class _Objects:
-    """Makes the rules and terminals of kept tables: each symbol and each set of options once.
+    """Deserializes the rules and terminals of cached tables, sharing equal symbols and options.
 
-    What is an object already, lark's own reader of such tables takes as it is.
+    Lark's own deserializer uses these objects as they are.
     """
 
     def __init__(self, keep_all_tokens: bool) -> None:
@@ -120,7 +120,7 @@ class _Objects:
         self._options: dict[str, RuleOptions] = {}
 
     def of(self, memo: list[tuple[int, dict[str, Any]]]) -> dict[int, Any]:
-        """Return the objects by their numbers."""
+        """Return the deserialized objects by number."""
         return {number: self._made(data) for number, data in memo}
 
     def _made(self, data: dict[str, Any]) -> Rule | TerminalDef:
@@ -150,13 +150,13 @@ class _Objects:
 
 
 class _Parser(LALR_Parser):
-    """Lark's parser, its table made from rows of numbers in a third of the time."""
+    """Lark's parser, with a table that loads from lists of numbers three times as fast."""
 
     @classmethod
-    def deserialize(  # type: ignore[override]  # as lark's own parser has it
+    def deserialize(  # type: ignore[override]  # same signature as lark's own parser
         cls, data: Any, memo: Any, callbacks: Any, debug: bool = False
     ) -> Any:
-        """Return a parser with the table of ``data``; ``memo`` has the rules by their numbers."""
+        """Return a parser with the table in ``data``. ``memo`` holds the rules by number."""
         tokens = dict(data["tokens"])
         states = {}
         for number, row in zip(*data["states"], strict=True):

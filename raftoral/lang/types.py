@@ -1,7 +1,7 @@
-"""The types of the language: what fits where, what two have in common, how they are written.
+"""The types of the language, with assignability, common supertypes and formatting.
 
-Structural for lists and maps, nominal for records and errors. The IR keeps types as plain lists
-(`to_ir`); `convert` reads those.
+Lists and maps are compared structurally, records and errors by name. The IR stores types as plain lists
+(`to_ir`), which `boundary` reads.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from raftoral.lang.node import node
 
 @node
 class Simple:
-    """A type without parts."""
+    """A type without parameters."""
 
     name: str
 
 
 @node
 class MoneyType:
-    """Money of one currency, or of any (None)."""
+    """Money in one currency, or in any currency if ``currency`` is None."""
 
     currency: str | None
 
@@ -41,16 +41,16 @@ class MapType:
 
 @node
 class OptionalType:
-    """``item?``; never an optional of an optional."""
+    """``item?``. Optionals are never nested."""
 
     item: Type
 
 
 @node
 class RecordType:
-    """A record by its name.
+    """A record type, identified by name.
 
-    The payload of a signal is one too, named ``signal x``, and so is what a ``parallel`` gives.
+    The payload of a signal is also a record, named ``signal x``, and so is the result of a ``parallel``.
     """
 
     name: str
@@ -58,28 +58,28 @@ class RecordType:
 
 @node
 class EnumType:
-    """An enum by its name."""
+    """An enum type, identified by name."""
 
     name: str
 
 
 @node
 class OutcomeType:
-    """How a branch ended that gives an ``item``: an enum that no file defines, ``outcome<item>``."""
+    """``outcome<item>``: the built-in enum that describes how a branch with a result of type ``item`` ended."""
 
     item: Type
 
 
 @node
 class CallbackType:
-    """A callback that is open; completed by a value of ``item``."""
+    """An open callback, which is completed with a value of type ``item``."""
 
     item: Type
 
 
 @node
 class ErrorType:
-    """An error that was caught or made; None where several are possible: any, or those ``among``."""
+    """A caught or constructed error. If ``name`` is None, it is one of ``among``, or any error if that is empty."""
 
     name: str | None
     among: tuple[str, ...] = ()
@@ -100,16 +100,16 @@ TIMESTAMP: Final = Simple("timestamp")
 JSON: Final = Simple("json")
 NOTHING: Final = Simple("none")
 UNKNOWN: Final = Simple("?")
-"""After a mistake that was reported: fits everywhere, so that one mistake is one report."""
+"""The type of an invalid expression. It is compatible with every type, to avoid follow-on errors."""
 NEVER: Final = Simple("never")
-"""The item of an empty list: fits everywhere."""
+"""The item type of an empty list. It is assignable to every type."""
 
 SIMPLE: Final = {t.name: t for t in (BOOL, STRING, BYTES, INT, DECIMAL, DURATION, TIMESTAMP, JSON)}
 BUILT_IN: Final = (*SIMPLE, "money", "list", "map", "outcome")
 
 
 def show(kind: Type) -> str:
-    """Return the type as it is written."""
+    """Format a type in `.rwf` syntax."""
     match kind:
         case Simple(name):
             return name
@@ -122,7 +122,7 @@ def show(kind: Type) -> str:
         case OptionalType(item):
             return f"{show(item)}?"
         case RecordType(name) if name.startswith("parallel "):
-            return name.split()[1]  # The rest tells two of one name apart.
+            return name.split()[1]  # the rest only distinguishes two of the same name
         case RecordType(name) | EnumType(name):
             return name
         case OutcomeType(item):
@@ -143,7 +143,7 @@ def outcome_cases(item: Type) -> dict[str, dict[str, Type]]:
 
 
 def optional(kind: Type) -> Type:
-    """Return ``kind?``; what can be none already stays."""
+    """Return ``kind?``, or ``kind`` itself if it can already be none."""
     if isinstance(kind, OptionalType) or kind in (NOTHING, UNKNOWN, JSON):
         return kind
     return OptionalType(kind)
@@ -155,7 +155,7 @@ def required(kind: Type) -> Type:
 
 
 def fits(value: Type, target: Type) -> bool:
-    """Return whether a value of one type may stand where the other is asked for."""
+    """Return whether the type ``value`` is assignable to the type ``target``."""
     if value in (target, NEVER) or UNKNOWN in (value, target):
         return True
     match value, target:
@@ -180,7 +180,7 @@ def fits(value: Type, target: Type) -> bool:
 
 
 def common(a: Type, b: Type) -> Type | None:
-    """Return the type that holds the values of both, or None."""
+    """Return a type to which both ``a`` and ``b`` are assignable, or None."""
     if fits(a, b):
         return b if a != UNKNOWN else a
     if fits(b, a):
@@ -214,7 +214,7 @@ def common(a: Type, b: Type) -> Type | None:
 
 
 def storable(kind: Type) -> bool:
-    """Return whether a history can hold values of the type; errors are no values to keep."""
+    """Return whether a history can store values of the type. It cannot store errors or callbacks."""
     match kind:
         case ErrorType() | CallbackType():
             return False
@@ -230,7 +230,7 @@ def may_be_none(kind: Type) -> bool:
 
 
 def ordered(kind: Type) -> bool:
-    """Return whether values of the type have an order."""
+    """Return whether values of the type can be compared with `<`."""
     return kind in (INT, DECIMAL, STRING, DURATION, TIMESTAMP, UNKNOWN, NEVER) or isinstance(
         kind, MoneyType
     )
@@ -242,7 +242,7 @@ def number(kind: Type) -> bool:
 
 
 def to_ir(kind: Type) -> list[Any]:
-    """Return the plain form that the IR keeps."""
+    """Encode a type for the IR."""
     match kind:
         case MoneyType(currency):
             return ["money", currency]

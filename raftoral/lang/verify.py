@@ -1,7 +1,7 @@
-"""Checks that stored bytes are a program, once, before anything of them is used.
+"""Validates a stored program once, before any of it is used.
 
-Trusts nothing: bytes that do not have the form are `CorruptionError`. The tables say, per
-operation, what follows its name; each kind of part is a method of the reader.
+The bytes are untrusted, and anything malformed raises `CorruptionError`. The tables list the operands of each
+operation. Each kind of operand is checked by the `_Reader` method of the same name.
 """
 
 from __future__ import annotations
@@ -98,11 +98,11 @@ _NEW_STATEMENTS: Final = {
     "now": "now()",
     "receive_where": "await ... where",
 }
-"""The source form of each statement that format 1 lacks; see `raftoral.formats.FEATURES`."""
+"""The source syntax of each statement that format 1 lacks; see `raftoral.formats.FEATURES`."""
 
 
 def decode(data: bytes) -> Unit:
-    """Return the program of stored bytes; `CorruptionError` if they are not one."""
+    """Decode and validate a stored program. Raises `CorruptionError` if it is malformed."""
     match unpack_record(data):
         case [[version, *_], _] if version != IR_VERSION:
             raise CorruptionError(
@@ -123,7 +123,7 @@ def decode(data: bytes) -> Unit:
 
 
 def new_forms(data: bytes, cluster_format: int = 1) -> list[str]:
-    """Return the forms in a stored program that nodes of that format cannot read, as a source spells them."""
+    """Return the constructs of a stored program that ``cluster_format`` does not support, in source syntax."""
     reader = _Reader(decode(data))
     reader.check()
     return sorted(form for form in reader.new_forms if not supports(cluster_format, f"rwf:{form}"))
@@ -144,7 +144,7 @@ def _names(shapes: Any) -> frozenset[str]:
 
 
 class _Reader:
-    """Checks that a program has the form, once, before anything of it is used."""
+    """Validates the structure of one unit."""
 
     def __init__(self, unit: Unit) -> None:
         self.unit = unit
@@ -160,7 +160,7 @@ class _Reader:
         self.enums = _names(unit.enums)
 
     def check(self) -> None:
-        """Raise `CorruptionError` unless every part is as it must be."""
+        """Raise `CorruptionError` if any part of the unit is malformed."""
         unit = self.unit
         self.text(unit.name)
         if _is(unit.version, int) < 1 or _is(unit.fuel, int) < 1:
@@ -193,7 +193,7 @@ class _Reader:
         self.side_table()
 
     def places(self, sizes: list[int]) -> None:
-        """Check the lines of functions, which have so many statements."""
+        """Check the line tables of the functions. ``sizes`` holds the statement count of each function."""
         if not self.unit.places:
             return
         if len(_is(self.unit.places, list)) != len(sizes):
@@ -307,7 +307,7 @@ class _Reader:
             case _:
                 raise damaged("a type")
 
-    # parts; the tables name these methods
+    # operands; the tables refer to these methods by name
     def each(self, check: Any, items: Any) -> None:
         for item in _is(items, list):
             check(item)
@@ -440,7 +440,7 @@ class _Reader:
                 raise damaged("the clauses of a compute")
 
     def queue(self, queue: list[Any]) -> list[Any]:
-        """Return the expressions in the queue of a compute, if it has one."""
+        """Check the queue of a compute, if it has one, and return the expressions in it."""
         match queue:
             case []:
                 return []
@@ -549,7 +549,7 @@ class _Reader:
             self.block(block)
 
     def node(self, node: Any, table: dict[str, tuple[str, ...]]) -> str:
-        """Check one expression or statement by its table; return its operation."""
+        """Check an expression or a statement against ``table``, and return its operation."""
         self.depth += 1
         if self.depth > DEPTH_MAX:
             raise damaged("the nesting")

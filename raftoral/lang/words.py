@@ -1,6 +1,6 @@
-"""The words of the language by what they do, for everything that paints programs.
+"""The keywords of the language by category, for syntax highlighters.
 
-A test keeps the groups in step with the grammar: each of its words is in exactly one.
+A test checks that each keyword of the grammar is in exactly one group.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ EFFECTS: Final = (
     "await", "call", "callback", "checkpoint", "compute", "log", "parallel", "race", "restart",
     "saga", "sleep", "start", "undo",
 )  # fmt: skip
-"""What writes events: the steps of a history begin with these."""
+"""Keywords of the statements that write events to the history."""
 
 CONTROL: Final = (
     "branch", "break", "case", "catch", "collect", "continue", "else", "fail", "finally", "for",
@@ -42,7 +42,7 @@ TYPES: Final = (
     "bool", "bytes", "decimal", "duration", "int", "json", "list", "map", "money", "string",
     "timestamp",
 )  # fmt: skip
-"""No words of the grammar but names of types, which painters know too."""
+"""Names of the built-in types. They are not keywords, but are highlighted too."""
 
 GROUPS: Final = {
     "effects": EFFECTS,

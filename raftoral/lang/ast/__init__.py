@@ -1,4 +1,4 @@
-"""The syntax tree: what was written, each piece with its span, nothing resolved or checked."""
+"""The syntax tree. Each node has its source span; names and types are not yet resolved or checked."""
 
 from raftoral.lang.ast.base import Ident, Param, TypeRef
 from raftoral.lang.ast.definitions import (

@@ -1,4 +1,4 @@
-"""Names, types and parameters where they are written."""
+"""Syntax nodes for identifiers, type annotations and parameters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @node
 class Ident:
-    """A name where it is written; a dotted name, such as ``payments.charge``, is one ident."""
+    """An identifier. A dotted name, such as ``payments.charge``, is a single identifier."""
 
     span: Span
     text: str
@@ -21,7 +21,7 @@ class Ident:
 
 @node
 class TypeRef:
-    """``list<T>``, ``t.Order``, ``Order?``: a name, what stands between < and >, and the ?."""
+    """A type annotation, such as ``list<T>``, ``t.Order`` or ``Order?``."""
 
     span: Span
     name: str

@@ -1,4 +1,4 @@
-"""What a file defines."""
+"""Syntax nodes for top-level definitions."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class FnDef:
 class WorkflowDef:
     """``workflow name version n (params) -> type raises ... search ... { }``.
 
-    The span is that of the head. Without a block it is the contract of one deployed elsewhere.
+    The span covers only the header. Without a block, it declares a workflow that is deployed separately.
     """
 
     span: Span
@@ -129,6 +129,6 @@ Item: TypeAlias = (
 
 @node
 class File:
-    """Everything that a source defines, in its order."""
+    """The definitions of a source file, in order."""
 
     items: tuple[Item, ...]

@@ -1,4 +1,4 @@
-"""Statements that are one effect, and what a workflow declares in its body."""
+"""Syntax nodes for statements that are a single effect, and for signal, query and update declarations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class CheckpointStmt:
 
 @node
 class Backoff:
-    """``backoff first..longest factor f``; the factor in percent."""
+    """``backoff first..longest factor f``. The factor is stored in percent."""
 
     span: Span
     first: Expr
@@ -35,7 +35,7 @@ class Backoff:
 
 @node
 class Retry:
-    """``retry 5 ...``; attempts in all. Also the body of a policy."""
+    """``retry 5 ...``, or the body of a policy. ``attempts`` includes the first attempt."""
 
     span: Span
     attempts: int
@@ -55,7 +55,7 @@ class RetryPolicy:
 
 @node
 class Timeout:
-    """``timeout e``: of one attempt."""
+    """``timeout e``: the time limit for one attempt."""
 
     span: Span
     value: Expr
@@ -63,7 +63,7 @@ class Timeout:
 
 @node
 class Deadline:
-    """``deadline e``: of all attempts."""
+    """``deadline e``: the time limit for all attempts together."""
 
     span: Span
     value: Expr
@@ -71,7 +71,7 @@ class Deadline:
 
 @node
 class Heartbeat:
-    """``heartbeat e``: the longest silence."""
+    """``heartbeat e``: the longest allowed interval between heartbeats."""
 
     span: Span
     value: Expr
@@ -79,7 +79,7 @@ class Heartbeat:
 
 @node
 class Key:
-    """``key e``: the idempotency key that the activity is handed."""
+    """``key e``: the idempotency key that is passed to the activity."""
 
     span: Span
     value: Expr
@@ -94,7 +94,7 @@ class AtMostOnce:
 
 @node
 class Limit:
-    """``limit "queue" by e``: each attempt waits in a queue, which may count by a key."""
+    """``limit "queue" by e``: each attempt waits in a queue, whose limits may apply per key."""
 
     span: Span
     queue: str
@@ -108,7 +108,7 @@ Clause: TypeAlias = (
 
 @node
 class Compensate:
-    """``compensate activity(args) retry ...``: what takes a step back."""
+    """``compensate activity(args) retry ...``: the compensation of a step."""
 
     span: Span
     activity: Ident
@@ -131,7 +131,7 @@ class ComputeStmt:
 
 @node
 class ChildStmt:
-    """``call x = workflow version n (args)``, or ``start x = ...`` which does not wait."""
+    """``call x = workflow version n (args)``, or ``start x = ...``, which does not wait."""
 
     span: Span
     detached: bool
@@ -146,7 +146,7 @@ class ChildStmt:
 
 @node
 class CallbackStmt:
-    """``callback name: type timeout e heartbeat e``: opens it; ``await name`` waits for it."""
+    """``callback name: type timeout e heartbeat e``: opens a callback, which ``await name`` waits for."""
 
     span: Span
     name: Ident
@@ -167,7 +167,7 @@ class Sleep:
 class Await:
     """``await source as v where c answer e timeout e else { ... }``.
 
-    ``source`` is a signal, an update (which is answered) or a callback.
+    ``source`` is a signal, a callback, or an update, whose response is ``answer``.
     """
 
     span: Span
@@ -225,7 +225,7 @@ class QueryDef:
 
 @node
 class UpdateDef:
-    """``update name(params) -> type``: a request that is answered."""
+    """``update name(params) -> type``: a request that gets a response."""
 
     span: Span
     name: Ident

@@ -1,4 +1,4 @@
-"""Expressions and patterns."""
+"""Syntax nodes for expressions and patterns."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @node
 class Literal:
-    """A number, a text without holes, true, false, none, a span of time, an amount."""
+    """A number, a string without interpolation, a duration, an amount of money, true, false or none."""
 
     span: Span
     value: Value
@@ -22,7 +22,7 @@ class Literal:
 
 @node
 class Text:
-    """A text with holes: ``"order {order.id}"``."""
+    """An interpolated string: ``"order {order.id}"``."""
 
     span: Span
     parts: tuple[str | Expr, ...]
@@ -30,7 +30,7 @@ class Text:
 
 @node
 class Name:
-    """A value by its name."""
+    """A reference to a lowercase name."""
 
     span: Span
     name: str
@@ -38,7 +38,7 @@ class Name:
 
 @node
 class TypeName:
-    """A constant, or the name of a record or error in front of its arguments."""
+    """A reference to a capitalized name: a constant, a record, an enum or an error."""
 
     span: Span
     name: str
@@ -65,7 +65,7 @@ class Subscript:
 
 @node
 class Slice:
-    """``base[start:end]``; either may be left out."""
+    """``base[start:end]``. Either bound may be omitted."""
 
     span: Span
     base: Expr
@@ -75,7 +75,7 @@ class Slice:
 
 @node
 class Arg:
-    """One argument, by position (``name`` is None) or by name."""
+    """An argument. ``name`` is None if it is positional."""
 
     span: Span
     name: Ident | None
@@ -84,7 +84,7 @@ class Arg:
 
 @node
 class Call:
-    """``callee(args)``: a function, a built-in, or a record or error that is made."""
+    """``callee(args)``: a call of a function or a built-in, or the construction of a record or an error."""
 
     span: Span
     callee: Expr
@@ -102,7 +102,7 @@ class Unary:
 
 @node
 class Binary:
-    """``left operator right``, all operators between two values."""
+    """``left operator right``, for all binary operators."""
 
     span: Span
     operator: str
@@ -131,7 +131,7 @@ class IsShape:
 
 @node
 class Decode:
-    """``decode(type, e)``: what a json holds, as the type."""
+    """``decode(type, e)``: converts a json value to the type."""
 
     span: Span
     type: TypeRef
@@ -158,7 +158,7 @@ class ListOf:
 
 @node
 class Entry:
-    """``key: value`` in a map or an update; a text with holes is a key that is computed."""
+    """``key: value`` in a map or an update. An interpolated string is a computed key."""
 
     span: Span
     key: Ident | Text
@@ -184,9 +184,9 @@ class Update:
 
 @node
 class Comprehension:
-    """``[item for index, variable in source if condition]``, or the same as an only argument.
+    """``[item for index, variable in source if condition]``; as a sole argument, the brackets are optional.
 
-    ``index`` is the number of the item, or the key in a map.
+    ``index`` is the position in a list, or the key in a map.
     """
 
     span: Span
@@ -205,7 +205,7 @@ Expr: TypeAlias = (
 
 @node
 class LiteralPattern:
-    """A fixed value."""
+    """A pattern that matches one literal value."""
 
     span: Span
     literal: Literal
@@ -213,7 +213,7 @@ class LiteralPattern:
 
 @node
 class BindPattern:
-    """A name for the value; ``_`` gives it no name."""
+    """A pattern that binds the value to a name. ``_`` matches without binding."""
 
     span: Span
     name: Ident
@@ -221,7 +221,7 @@ class BindPattern:
 
 @node
 class FieldPattern:
-    """``name: pattern``; a bare ``name`` binds the field to its own name."""
+    """``name: pattern``. A bare ``name`` binds the field to a variable of that name."""
 
     span: Span
     name: Ident

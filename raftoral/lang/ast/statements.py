@@ -1,4 +1,4 @@
-"""Blocks and the statements that hold them, or have no effect."""
+"""Syntax nodes for blocks, compound statements, and statements without effects."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Block:
 
 @node
 class Let:
-    """``let x = e`` or, with ``variable``, ``var x = e``."""
+    """``let x = e``, or ``var x = e`` if ``variable`` is set."""
 
     span: Span
     name: Ident
@@ -139,7 +139,7 @@ class Match:
 
 @node
 class While:
-    """``while c max n { }``; without ``max`` the checker explains."""
+    """``while c max n { }``. A missing ``max`` parses, so that the checker can report it clearly."""
 
     span: Span
     condition: Expr
@@ -149,7 +149,7 @@ class While:
 
 @node
 class Share:
-    """A part of all, in percent: ``tolerate 20%``."""
+    """A percentage of the branches: ``tolerate 20%``."""
 
     span: Span
     percent: int
@@ -157,7 +157,7 @@ class Share:
 
 @node
 class Fan:
-    """``parallel limit n min n tolerate n outcomes collect xs`` behind the head of a ``for``."""
+    """``parallel limit n min n tolerate n outcomes collect xs``, after the header of a ``for``."""
 
     span: Span
     limit: Expr | None
@@ -169,7 +169,7 @@ class Fan:
 
 @node
 class For:
-    """``for index, x in e by key { }``; with ``fan`` all turns run at once."""
+    """``for index, x in e by key { }``. With ``fan``, the iterations run concurrently."""
 
     span: Span
     index: Ident | None
@@ -182,7 +182,7 @@ class For:
 
 @node
 class Catch:
-    """``catch A, B as e { }``; no names catch every error but Cancelled."""
+    """``catch A, B as e { }``. Without names, it catches every error except `Cancelled`."""
 
     span: Span
     names: tuple[Ident, ...]

@@ -1,4 +1,4 @@
-"""Test blocks."""
+"""Syntax nodes for test blocks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Given:
 
 @node
 class Answer:
-    """``returns e`` or, with ``fails``, ``fails e``."""
+    """``returns e``, or ``fails e`` if ``fails`` is set."""
 
     span: Span
     fails: bool
@@ -31,7 +31,7 @@ class Answer:
 
 @node
 class Mock:
-    """``mock name(args) returns e times n``: what an activity or a child answers, to calls with ``args``."""
+    """``mock name(args) returns e times n``: the outcome of an activity or a child for calls with ``args``."""
 
     span: Span
     name: Ident
@@ -52,7 +52,7 @@ class MockTakes:
 
 @node
 class SendSignal:
-    """``signal name(args)``, or ``update name(args)``; ``workflow.name`` is that of a child."""
+    """``signal name(args)`` or ``update name(args)``. A name of the form ``workflow.name`` addresses a child."""
 
     span: Span
     update: bool
@@ -79,7 +79,7 @@ class Happen:
 
 @node
 class At:
-    """``at e event``: what happens so long after the start."""
+    """``at e event``: an event that happens at time ``e`` after the start of the run."""
 
     span: Span
     when: Expr
@@ -88,7 +88,7 @@ class At:
 
 @node
 class Expect:
-    """``expect e``: what holds in the end."""
+    """``expect e``: a condition that must hold at the end of the test, or at the time of its `At`."""
 
     span: Span
     value: Expr

@@ -1,1 +1,1 @@
-"""The checks of a program, and the IR it becomes: names bound, types found, effects where they may be."""
+"""The checker: resolves names, infers types, checks where effects are allowed, and generates the IR."""

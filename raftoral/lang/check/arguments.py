@@ -1,4 +1,4 @@
-"""Arguments by position or by name, for everything that has parameters or fields."""
+"""Matches positional and named arguments to parameters or fields."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def arguments(
     named: bool = False,
     partial: bool = False,
 ) -> list[Node]:
-    """Return the IR of all arguments in the order of ``params``, defaults filled in unless ``partial``."""
+    """Return the IR of the arguments in the order of ``params``. Defaults are filled in unless ``partial`` is set."""
     names = list(params)
     given: dict[str, Node] = {}
     if named:
@@ -54,13 +54,13 @@ def arguments(
         given[name] = c.value(arg.value, param.type, f"`{name}` of {what}", declared)
     if not partial and (
         len(given) == len(args) or len(c.diagnostics) == reports
-    ):  # Else a wrong one may be what is missing.
+    ):  # Otherwise a misnamed argument may be the missing one.
         _fill(c, given, params, what, span)
     return [given.get(name) or const(None) for name in names]
 
 
 def _named(c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str) -> list[ast.Arg]:
-    """Return the arguments with the names that they lack, after one report for all of those."""
+    """Report positional arguments in one diagnostic, and return the arguments with names added."""
     found, edits = [], []
     for place, arg in enumerate(args):
         if arg.name is not None or place >= len(names):
@@ -80,7 +80,7 @@ def _named(c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str)
 def _fill(
     c: Expressions, given: dict[str, Node], params: dict[str, Field], what: str, span: Span
 ) -> None:
-    """Add the defaults; report what is missing."""
+    """Fill in defaults, and report missing arguments."""
     missing = []
     for name, param in params.items():
         if name in given:

@@ -1,4 +1,4 @@
-"""The statements of one body: a workflow or a function."""
+"""Checks the statements of a workflow or a function, and generates their IR."""
 
 from __future__ import annotations
 
@@ -74,13 +74,13 @@ class Body(Expressions):
         self.inputs: dict[str, Field] = {}
         self.updates: dict[str, Type] = {}
         self.carried: dict[str, Type] = {}
-        """The records that signals carry."""
+        """The record type of each signal that is declared as ``signal name: Record``."""
         self.known_at_end = self.known
-        """What was known at the end of the last block. ``slot.=`` says that a variable was given a value."""
+        """`known` at the end of the last block. ``slot.=`` marks a variable that was assigned a non-none value."""
         self.unsteady: dict[int, Span] = {}
-        """Where variables are assigned what may be none, by their slots."""
+        """The first assignment of a possibly-none value to each variable, by slot."""
         self.untold: dict[Span, tuple[ast.Ident, Type, Type | None]] = {}
-        """Variables whose first value does not tell their type: name, its type, and what is assigned later."""
+        """Variables whose type cannot be inferred: the name, the initial type, and the type assigned later."""
         self.number = 0
         self.spans: list[Span] = []
         self.block_depth = 0
@@ -89,25 +89,25 @@ class Body(Expressions):
         self.final = False
         self.saga = False
         self.inside = False
-        """Says whether a branch is around, which no jump leaves."""
+        """Whether the current statement is inside a branch, which no jump may leave."""
         self.giving: GiveTarget | None = None
         self.branches = 0
-        # The names of steps in the scope that is open, and how many loops of a name it has.
+        # The step names in the current path scope, and the number of loops of each name in it.
         self.steps: dict[str, Ident] = {}
         self.turns: dict[str, int] = {}
         self.effects = 0
         self.cells: dict[str, Variable] = {}
-        """The checkpoints whose paths are their names, for queries and for search."""
+        """The checkpoints outside loops and branches. Only these are visible to queries and `search`."""
         self.scoped = 0
         self.awaited: set[str] = set()
         self.activities: dict[str, Activity] = {}
         self.endless: set[str] = set()
-        """The activities without any timeout that were warned about."""
+        """The activities that were already reported for having no timeout."""
         self.children: dict[tuple[str, int], Child] = {}
 
     # -------------------------------------------------------------- blocks
     def block(self, block: ast.Block, *, new: bool = True) -> tuple[Node, bool]:
-        """Return the IR of a block and whether it never ends by reaching its end."""
+        """Return the IR of a block, and whether it always exits before reaching its end."""
         self.block_depth += 1
         self.block_depth_seen = max(self.block_depth, self.block_depth_seen)
         if self.block_depth > BLOCK_DEPTH_MAX:
@@ -138,7 +138,7 @@ class Body(Expressions):
         return nodes, leaves
 
     def forget(self, node: ast.Block | ast.Assign) -> None:
-        """Forget what tests have shown of the variables that are assigned anywhere in a piece of code."""
+        """Undo the narrowing of every variable that is assigned anywhere in ``node``."""
         if self.known:
             slots = {str(one.slot) for name in _assigned(node) if (one := self.scope.find(name))}
             self.known = frozenset(
@@ -148,13 +148,13 @@ class Body(Expressions):
             )
 
     def close_block(self) -> None:
-        """Forget the variables of the innermost block; note how far they were in sight."""
+        """Leave the innermost block, and record where the scope of its variables ends."""
         for variable in self.scope.blocks.pop().values():
             variable.last = self.number - 1
         self.scope.ahead.pop()
 
     def declare(self, name: Ident, kind: Type, role: Role) -> Variable:
-        """Add a variable that is in sight from the next statement on."""
+        """Declare a variable that is in scope from the next statement on."""
         if name.text in self.definitions.imports:
             message = f"`{name.text}` is the name of an imported file"
             self.error("RWF0121", message, name.span, "choose another name")
@@ -163,7 +163,7 @@ class Body(Expressions):
         return variable
 
     def branch(self, block: ast.Block, before: dict[str, Ident], after: dict[str, Ident]) -> Any:
-        """Check one of several exclusive blocks; ``after`` collects the names of steps."""
+        """Check one of several mutually exclusive blocks, and add its step names to ``after``."""
         self.steps = dict(before)
         found = self.block(block)
         after |= self.steps
@@ -171,7 +171,7 @@ class Body(Expressions):
 
     @contextmanager
     def beside(self) -> Iterator[GiveTarget]:
-        """Check what runs beside others: with scopes of its own, left by `give` alone."""
+        """Enter a concurrent branch, which has its own path scope and allows no jump out of it but `give`."""
         kept = (
             self.steps, self.turns, self.loops, self.final, self.saga, self.inside, self.giving,
             self.scope.branch,
@@ -191,7 +191,7 @@ class Body(Expressions):
             ) = kept  # fmt: skip
 
     def given(self, giving: GiveTarget, *, always: bool) -> Type:
-        """Return the type of what a block gives; none where it may end without a `give`."""
+        """Return the result type of a branch. Unless it ``always`` ends in a jump, the type includes none."""
         kind: Type = NEVER if always else NOTHING
         for one, span in giving.kinds:
             shared = common(kind, one)
@@ -203,7 +203,7 @@ class Body(Expressions):
         return NOTHING if kind == NEVER else kind
 
     def step(self, name: Ident) -> None:
-        """Take the name of a step; a second one in the same scope is reported."""
+        """Register the name of a step, and report a duplicate in the same scope."""
         first = self.steps.get(name.text)
         if first is None:
             self.steps[name.text] = name
@@ -218,7 +218,7 @@ class Body(Expressions):
         )
 
     def finish(self) -> None:
-        """Report what shows only once the whole body is known, such as what is never used."""
+        """Run the checks that need the whole body, such as the one for unused variables."""
         self.report_untold()
         for slot, span in self.trusted:
             if slot in self.unsteady:
@@ -249,7 +249,7 @@ class Body(Expressions):
                 self.diagnostics.warning("RWF0501", message, name.span, help=help_)
 
     def report_untold(self) -> None:
-        """Report the variables that need a type, with the one that their assignments show."""
+        """Report variables that need a type annotation, suggesting the type that their assignments imply."""
         for name, first, later in self.untold.values():
             self.diagnostics.error(
                 "RWF0219",
@@ -261,7 +261,7 @@ class Body(Expressions):
             )
 
     def learn(self, variable: Variable, value: ast.Expr) -> None:
-        """Note the type that an assignment shows of a variable that lacks one."""
+        """Record the type that an assignment implies for a variable whose type could not be inferred."""
         name, first, later = self.untold[variable.name.span]
         kept = self.diagnostics
         kind: Type = UNKNOWN
@@ -274,7 +274,7 @@ class Body(Expressions):
             self.untold[name.span] = name, first, shared
 
     def missing_return(self, block: ast.Block) -> None:
-        """Report that the end of the body is reached without a value."""
+        """Report that the body can reach its end without returning a value."""
         end = block.span.end
         self.diagnostics.error(
             "RWF0233",
@@ -285,7 +285,7 @@ class Body(Expressions):
 
     # -------------------------------------------------------------- statements
     def statement(self, node: ast.Stmt) -> Checked:
-        """Return the IR of one statement and whether it always leaves."""
+        """Return the IR of a statement, and whether it always exits its block."""
         word = _EFFECT_WORDS.get(type(node))
         if word is None and isinstance(node, ast.For) and node.fan is not None:
             word = "parallel"
@@ -378,7 +378,7 @@ class Body(Expressions):
         )
 
     def failure(self, node: ast.Expr) -> Node:
-        """Return the IR of what a run fails with: an error or a text."""
+        """Return the IR of the value that a run fails with: an error or a string."""
         kind, ir = self.expr(node)
         if kind != STRING and not isinstance(kind, ErrorType) and kind != UNKNOWN:
             self.diagnostics.error(
@@ -390,7 +390,7 @@ class Body(Expressions):
         return ir
 
     def typed(self, node: ast.Let | ast.CheckpointStmt, what: str, *, changes: bool) -> Any:
-        """Return type and IR of a declaration."""
+        """Return the type and IR of a declaration's initial value."""
         if node.type is not None:
             kind = self.type_of(node.type)
             return kind, self.value(node.value, kind, what, node.type.span)
@@ -453,7 +453,7 @@ class Body(Expressions):
         return None
 
     def unknown_target(self, name: Ident) -> None:
-        """Report an assignment to a name that nothing declares."""
+        """Report an assignment to an undeclared name."""
         near = did_you_mean(name.text, self.scope.names())
         help_ = () if near else (
             f"declare it: `let {name.text} = ...` or `var {name.text} = ...`",
@@ -479,7 +479,7 @@ class Body(Expressions):
 
 
 def _declared(block: ast.Block) -> Iterable[str]:
-    """Return the names that the statements of a block declare in it."""
+    """Yield the names that a block's own statements declare."""
     for statement in block.statements:
         match statement:
             case ast.Let(_, name) | ast.CheckpointStmt(_, name) | ast.CallbackStmt(_, name):
@@ -510,7 +510,7 @@ def _assigned(node: object) -> Iterator[str]:
 
 
 def _is_open(kind: Type) -> bool:
-    """Return whether a value says too little about its type: `none`, `[]`."""
+    """Return whether a type is incomplete, like that of `none` or `[]`."""
     match kind:
         case ListType(item) | MapType(item) | OptionalType(item) | OutcomeType(item):
             return _is_open(item)

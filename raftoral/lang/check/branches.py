@@ -1,4 +1,4 @@
-"""Statements that run blocks beside each other, and what takes them back: parallel, race, saga."""
+"""Checks concurrency and compensation: `parallel`, `race`, `saga` and `undo`."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def limits(b: Body, node: ast.Fan | ast.Parallel) -> list[Any]:
 
 
 def told_of(node: ast.Fan | ast.Parallel, kind: Type) -> Type:
-    """Return the type of what is known of a branch that gives a ``kind``."""
+    """Return the type of a branch's entry in the group's result, if the branch gives a ``kind``."""
     if node.outcomes is not None:
         return OutcomeType(kind)
     return kind if node.least is None and node.tolerate is None else optional(kind)
 
 
 def nowhere(b: Body, node: ast.Fan | ast.Parallel, giving: Iterable[GiveTarget], word: str) -> None:
-    """Report what branches give, or how they ended, if there is no name for it."""
+    """Report branch results and outcomes that are discarded because the group has no name."""
     if node.outcomes is not None:
         b.error("RWF0321", "how the branches end goes nowhere", node.outcomes, f"add `{word} name`")
     for one in giving:
@@ -73,7 +73,7 @@ def _distinct(b: Body, names: list[Ident], what: str) -> None:
 
 def _branch(b: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, GiveTarget]:
     with b.beside() as giving:
-        b.saga = b.saga or races  # what a loser has done can be taken back
+        b.saga = b.saga or races  # a losing branch can be compensated
         body, leaves = b.block(node.block)
     return ["branch", node.name.text, body], b.given(giving, always=leaves), giving
 
@@ -86,7 +86,7 @@ def _goes_nowhere(b: Body, giving: GiveTarget, word: str = "as") -> None:
 
 
 def parallel(b: Body, node: ast.Parallel) -> Node:
-    """Return the IR of a `parallel`; its name stands for a record of what the branches give."""
+    """Return the IR of a `parallel`. Its name is bound to a record of the branch results."""
     bounds = limits(b, node)
     _distinct(b, [branch.name for branch in node.branches], "branches")
     if not node.branches:
@@ -113,8 +113,8 @@ def parallel(b: Body, node: ast.Parallel) -> Node:
 def race(b: Body, node: ast.Race) -> Checked:
     """Return the IR of a `race`.
 
-    What competes is a branch, a wait for a signal, or a time; the block of a wait or a time runs
-    once the race is decided, in the place of the race, as a case of a `match` would.
+    An arm is a branch, a wait (`on`) or a timer (`after`). The block of an `on` or `after` arm runs after the
+    race is decided, in the enclosing scope, like a case of a `match`.
     """
     if not node.arms:
         b.error("RWF0001", "`race` has no arm", node.span, "write `on`, `after` or `branch`")
@@ -182,7 +182,7 @@ def saga(b: Body, node: ast.Saga) -> Checked:
 
 
 def undo(b: Body, node: ast.Undo) -> Node:
-    """Return the IR of an `undo`; a saga must be around it."""
+    """Return the IR of an `undo`, which must be inside a saga."""
     if not b.saga:
         b.error("RWF0332", "`undo` takes back what a saga has done", node.span, "no saga around")
     return ["undo"]

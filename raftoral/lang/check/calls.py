@@ -1,4 +1,4 @@
-"""What is called in expressions: functions, built-ins, records and errors that are made."""
+"""Checks call expressions: functions, built-ins, and the construction of records and errors."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def call(c: Expressions, node: ast.Call) -> Typed:
 
 
 def visit_args(c: Expressions, node: ast.Call) -> None:
-    """Check the arguments of a call that has no meaning."""
+    """Check the arguments of an invalid call, to find any errors inside them."""
     for arg in node.args:
         c.expr(arg.value)
 
 
 def call_function(c: Expressions, node: ast.Call, function: Function) -> Typed:
-    """Return the type and IR of a call of a function, which gets its number later."""
+    """Return the type and IR of a function call. The function's number is filled in later."""
     what = f"fn {function.name.text}"
     given = arguments(c, node.args, function.params, what, node.span)
     ir: Node = ["call", function.key, given]
@@ -68,7 +68,7 @@ def call_function(c: Expressions, node: ast.Call, function: Function) -> Typed:
 
 
 def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
-    """Return the type and IR of a call by a plain name."""
+    """Return the type and IR of a call to an unqualified name."""
     function = c.definitions.functions.get(name)
     if function is not None:
         return call_function(c, node, function)
@@ -101,9 +101,9 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
 
 
 def call_member(c: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
-    """Return the type and IR of a call by a dotted name: a function that was imported.
+    """Return the type and IR of a call to a dotted name, which must be an imported function.
 
-    An activity, or a method, is reported.
+    Reports a call of an activity or a method.
     """
     if isinstance(callee.base, ast.Name):
         home = c.imported(callee.base.name)
@@ -128,7 +128,7 @@ def call_member(c: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
 
 
 def effect_in_expression(c: Expressions, span: Span, name: str) -> Typed:
-    """Report an activity that is called where only values are."""
+    """Report an activity that is called in an expression."""
     c.diagnostics.error(
         "RWF0301",
         f"activity `{name}` is an effect, and expressions have none",
@@ -176,7 +176,7 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
 
 
 def sort(c: Expressions, node: ast.Call) -> Typed:
-    """Return the type and IR of ``sort``, the one built-in with named arguments."""
+    """Return the type and IR of ``sort``, the only built-in with named arguments."""
     if not node.args or node.args[0].name is not None:
         message = '`sort` takes a list: `sort(xs)`, `sort(xs, by: "field", descending: true)`'
         return c.error("RWF0204", message, node.span)
@@ -214,7 +214,7 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
 
 
 def make(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
-    """Return the IR of a record or an error that is made."""
+    """Return the type and IR of an expression that constructs a record or an error."""
     if name in home.records:
         fields = home.records[name].fields
         given = arguments(c, node.args, fields, f"record {name}", node.span, named=True)

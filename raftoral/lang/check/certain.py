@@ -1,6 +1,6 @@
-"""Warnings about what fails whenever it is reached, because its literals say so.
+"""Warns about operations that always fail because of their literal operands.
 
-They are no errors: such a statement may stand where no run comes, or fail on purpose.
+These are not errors, because the code may be unreachable or may fail on purpose.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def _warn(c: Expressions, node: ast.Expr, error: str, why: str) -> None:
 
 
 def expression(c: Expressions, node: ast.Expr, ir: Node) -> None:
-    """Warn about an operation whose constant operands make it fail, whatever the others are."""
+    """Warn about an operation that fails because of its constant operands, whatever the others are."""
     match ir:
         case ["do", str(name), [_, ["const", plain]]] if name.startswith(_DIVISIONS):
             divisor = decode_value(plain)
@@ -51,7 +51,9 @@ def expression(c: Expressions, node: ast.Expr, ir: Node) -> None:
 
 
 def _try(c: Expressions, node: ast.Expr, ir: Node) -> None:
-    from raftoral.lang.evaluate.expressions import constant_value  # most checks do without
+    from raftoral.lang.evaluate.expressions import (
+        constant_value,
+    )  # lazy: most checks do not need it
 
     try:
         constant_value(ir, 0)
@@ -60,7 +62,7 @@ def _try(c: Expressions, node: ast.Expr, ir: Node) -> None:
 
 
 def limit(c: Expressions, node: ast.Expr, what: str) -> Node:
-    """Return the IR of a time limit; warn about one that is over before it begins."""
+    """Return the IR of a time limit, and warn if it is a literal that is zero or negative."""
     ir = c.value(node, DURATION, what)
     if ir == const(timedelta(0)) or (ir[:2] == ["do", "neg.duration"] and ir[2][0][0] == "const"):
         _warn(c, node, "OutOfRange", f"{what} is longer than zero")
@@ -68,7 +70,7 @@ def limit(c: Expressions, node: ast.Expr, what: str) -> Node:
 
 
 def idempotency_key(c: Expressions, node: ast.Expr) -> None:
-    """Warn about a key that no values of its holes make valid."""
+    """Warn about an idempotency key that is invalid whatever values are interpolated."""
     try:
         check_idempotency_key(_shortest(node))
     except UsageError as error:
@@ -76,7 +78,7 @@ def idempotency_key(c: Expressions, node: ast.Expr) -> None:
 
 
 def turn_key(c: Expressions, node: ast.Expr) -> None:
-    """Warn about a key of a turn that no values of its holes make valid."""
+    """Warn about an iteration key that is invalid whatever values are interpolated."""
     if "]" in (key := _shortest(node)) or not is_key(key):
         _warn(c, node, "BadKey", "the key of a turn is short and printable, without `/` and `]`")
 

@@ -1,4 +1,4 @@
-"""Statements that run other workflows, or this one again: call, start, restart."""
+"""Checks the statements that start a child or a new generation: `call`, `start` and `restart`."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _close(b: Body, node: ast.ChildStmt) -> str:
 
 
 def _find(b: Body, node: ast.ChildStmt) -> Child | None:
-    """Return the workflow that is meant; reports an unknown or unclear one."""
+    """Resolve the workflow and version to call. Reports one that is undefined or ambiguous."""
     name = node.workflow
     candidates: list[Child] = b.definitions.find("children", name.text) or []
     if not candidates:
@@ -98,7 +98,7 @@ def _find(b: Body, node: ast.ChildStmt) -> Child | None:
 
 
 def restart(b: Body, node: ast.Restart) -> Any:
-    """Return the IR of a `restart with`, which begins the workflow again."""
+    """Return the IR of a `restart with`, which continues the run as new."""
     if node.version is not None and node.version.text != "newest":
         message = (
             f"a run begins anew with its own version, or `on newest`, not on `{node.version.text}`"

@@ -1,7 +1,7 @@
-"""Constants: expressions whose value is known when a program is compiled.
+"""Evaluates constant expressions at compile time.
 
-Their values are copied to wherever they are used, so their size has a bound, and so has what one
-file copies in all: a page of constants that double each other is refused, not computed.
+Constants are inlined at each use, so both the size of a constant and the total inlined in a program are limited.
+This rejects a chain of constants that each double the previous one before it exhausts memory.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ COPIED_MAX: Final = 100_000
 
 
 def named(c: Expressions, home: Definitions, name: str, span: Span) -> tuple[Type, Value]:
-    """Return type and value of the constant ``name`` of the file ``home``."""
+    """Return the type and value of the constant ``name`` in the file ``home``."""
     done = home.evaluated.get(name)
     if done is not None:
         c.wrong = c.wrong or done[0] == UNKNOWN
@@ -50,14 +50,14 @@ def named(c: Expressions, home: Definitions, name: str, span: Span) -> tuple[Typ
 
 
 def default(c: Expressions, field: Field) -> Value:
-    """Return the default of a field or parameter, which is computed once."""
+    """Return the default value of a field or parameter. The result is cached."""
     assert field.default is not None
     what = f"the default of `{field.name.text}`"
     return once(c, field.home, field.default, field.type, what)
 
 
 def once(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str) -> Value:
-    """Return the value of a constant expression of a file, which is computed once."""
+    """Evaluate a constant expression in the file ``home``. The result is cached."""
     if node.span not in home.computed:
         if node.span in home.computing:
             c.error("RWF0302", f"{what} needs itself", node.span)
@@ -74,9 +74,9 @@ def once(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: 
 def constant(
     c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str
 ) -> tuple[Type, Value]:
-    """Return type and value of a constant expression; the value is None after a report.
+    """Return the type and value of a constant expression. The value is None if an error was reported.
 
-    The type is ``target``, or that of the expression where ``target`` is `UNKNOWN`.
+    The type is ``target``, or the inferred type if ``target`` is `UNKNOWN`.
     """
     own = Diagnostics()
     inner = c.fresh(home, own, what)
@@ -112,13 +112,13 @@ def constant(
 def _value_of(ir: Node, slots: int) -> Value:
     if ir[0] == "const":
         return decode_value(ir[1])
-    from raftoral.lang.evaluate.expressions import constant_value  # literals do without
+    from raftoral.lang.evaluate.expressions import constant_value  # lazy: literals do not need it
 
     return constant_value(ir, slots)
 
 
 def parts(value: Value) -> int:
-    """Return how large a value is as a program: its parts, and its texts by their length."""
+    """Return the size of a value in the IR: one per nested value, plus one per 64 characters of a string."""
     count = 0
     todo = [value]
     while todo and count <= PARTS_MAX:
@@ -132,7 +132,7 @@ def parts(value: Value) -> int:
 
 
 def embedded(c: Expressions, value: Value, span: Span) -> Node:
-    """Return the node that holds a constant's value, as long as the file has not copied too much."""
+    """Return the IR that inlines a constant. Reports an error when the program exceeds `COPIED_MAX`."""
     known = c.definitions.known
     told = known.copied > COPIED_MAX
     known.copied += parts(value)

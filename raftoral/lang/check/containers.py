@@ -1,4 +1,4 @@
-"""Lists, maps, copies of records, comprehensions."""
+"""Checks lists, maps, slices, comprehensions and ``{...base, field: value}`` copies."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def _with(c: Expressions, made: Node, entry: ast.Entry, value: Node) -> Node:
 
 
 def _each(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
-    """Give the entries of a map one by one; a fixed key that is there twice is reported."""
+    """Yield the entries of a map, and report duplicate literal keys."""
     seen: set[str] = set()
     for entry in entries:
         if isinstance(entry.key, ast.Ident):
@@ -91,7 +91,7 @@ def _each(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
 
 
 def update(c: Expressions, node: ast.Update) -> Typed:
-    """Return the type and IR of a copy with changes."""
+    """Return the type and IR of ``{...base, field: value}``."""
     kind, base = c.expr(node.base)
     shape = c.shape(kind)
     made: Node = ["update", base, []]
@@ -117,7 +117,7 @@ def update(c: Expressions, node: ast.Update) -> Typed:
 
 
 def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node | None:
-    """Return the IR of a field of a record that is copied; None after a report."""
+    """Return the IR of a field that a record copy replaces, or None if an error was reported."""
     if isinstance(entry.key, ast.Text):
         c.expr(entry.value)
         message = "the fields of a record are known by their names"
@@ -176,7 +176,7 @@ def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
 def gone_through(
     c: Expressions, index: ast.Ident | None, node: ast.Expr
 ) -> tuple[Type, Type, Node]:
-    """Return the type of the index and the items, and the IR, of something to go through."""
+    """Return the index type, the item type and the IR of the collection that a `for` iterates over."""
     kind, ir = c.expr(node)
     kind = c.settled(node, kind)
     if isinstance(kind, ListType):

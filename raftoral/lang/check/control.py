@@ -1,4 +1,4 @@
-"""Statements that choose and leave: if, match, try, return, give, break, continue."""
+"""Checks control flow: `if`, `match`, `try`, `return`, `give`, `break` and `continue`."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from raftoral.lang.check.patterns import Tested
 
 
-# ------------------------------------------------------------------ leaving
+# ------------------------------------------------------------------ jumps
 def jump(b: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Node:
-    """Return the IR of a statement that leaves; where it may not, that is reported."""
+    """Return the IR of a jump, and report an error if it is not allowed here."""
     word = type(node).__name__.lower()
     match node:
         case ast.Return(span, value):
@@ -56,7 +56,7 @@ def _hides(b: Body, span: Span, word: str) -> None:
     b.error("RWF0330", message, span, "not here")
 
 
-# ------------------------------------------------------------------ choosing
+# ------------------------------------------------------------------ conditionals
 def choice(b: Body, node: ast.If) -> Checked:
     """Return the IR of an `if`."""
     before, after = b.steps, dict(b.steps)
@@ -71,7 +71,7 @@ def choice(b: Body, node: ast.If) -> Checked:
         ends += [] if leaves else [b.known_at_end]
         arms.append([condition, block])
         all_leave = all_leave and leaves
-        # The next arm, and what follows if this one leaves, know that the condition failed.
+        # The condition is false in the next arm, and after the `if` if this arm exits.
         b.known = known | no
     otherwise: Node | None = None
     whole = False
@@ -81,7 +81,7 @@ def choice(b: Body, node: ast.If) -> Checked:
         ends += [] if leaves else [b.known_at_end]
     else:
         ends.append(b.known)
-    # What was tested on one way, and was tested or given a value on all others: `if x is none { x = 0 }`.
+    # Keep a narrowing if every other path also tested or assigned the variable: `if x is none { x = 0 }`.
     b.known = frozenset(
         key for one in ends for key in one if all({key, f"{key}.="} & end for end in ends)
     )
@@ -90,7 +90,7 @@ def choice(b: Body, node: ast.If) -> Checked:
 
 
 def match(b: Body, node: ast.Match) -> Checked:
-    """Return the IR of a `match`; every value must have a case, and every case a value."""
+    """Return the IR of a `match`, which must be exhaustive and have no unreachable case."""
     kind, subject = b.expr(node.subject)
     slot = b.scope.hidden(kind)
     before, after = b.steps, dict(b.steps)
@@ -131,7 +131,7 @@ def _bind(b: Body, cover: Coverage | None, tested: Tested, rows: list[Row], kind
 
 
 def _none_left(cover: Coverage | None, rows: list[Row], kind: Type) -> bool:
-    """Return whether `none` may have no case yet."""
+    """Return whether `none` may still be unmatched after ``rows``."""
     try:
         return cover is None or cover.useful(rows, (Con("none"),), [kind])
     except TooComplex:
@@ -141,7 +141,7 @@ def _none_left(cover: Coverage | None, rows: list[Row], kind: Type) -> bool:
 def _reached(
     b: Body, cover: Coverage, case: ast.Case, tested: Tested, rows: list[Row], kind: Type
 ) -> bool:
-    """Report a case that no value reaches; return whether the patterns could be worked out."""
+    """Report an unreachable case. Returns False if the patterns are too complex to analyze."""
     try:
         if not cover.useful(rows, (tested.space,), [kind]):
             message, label = "this case is never reached", "all of its values are taken before"
@@ -153,7 +153,7 @@ def _reached(
 
 
 def _whole(b: Body, cover: Coverage, node: ast.Match, rows: list[Row], kind: Type) -> None:
-    """Report a value that has no case."""
+    """Report a `match` that is not exhaustive."""
     try:
         missing = cover.missing(rows, [kind])
     except TooComplex:

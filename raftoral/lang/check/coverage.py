@@ -1,8 +1,7 @@
-"""Whether the cases of a `match` cover all values: pure sets of values, without syntax.
+"""Exhaustiveness and reachability analysis for `match`, on sets of values instead of syntax.
 
-A space is what a pattern takes: everything (`WILD`), one constructor with the spaces of its parts
-(`Con`), or any of several (a tuple). The work is bounded by a count of steps, since patterns can be
-written for which it is exponential.
+A space is the set of values that a pattern matches: all values (`WILD`), one constructor with a space for each
+field (`Con`), or a union (a tuple). The analysis is exponential in the worst case, so it has a step limit.
 
 Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
 """
@@ -32,7 +31,7 @@ STEPS_MAX: Final = 200_000
 
 @node
 class Con:
-    """One way to make a value, with what its parts may be."""
+    """A constructor, with a space for each of its fields."""
 
     name: str
     parts: tuple[Space, ...] = ()
@@ -40,7 +39,7 @@ class Con:
 
 @node
 class Wild:
-    """Everything."""
+    """The space of all values."""
 
 
 Space: TypeAlias = "Wild | Con | tuple[Space, ...]"
@@ -51,11 +50,11 @@ WILD: Final = Wild()
 
 
 class TooComplex(Exception):
-    """The patterns are beyond what is worth working out."""
+    """The analysis exceeded `STEPS_MAX`."""
 
 
 class Coverage:
-    """Answers questions about rows of spaces for values of known types."""
+    """Analyzes a pattern matrix: rows of spaces, with one column per type."""
 
     def __init__(self, known: Known) -> None:
         self._known = known
@@ -63,7 +62,7 @@ class Coverage:
         self._steps = 0
 
     def missing(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
-        """Return values that no row takes, as text, one for each type; None if there are none."""
+        """Return an example that no row matches, as one pattern per column, or None if the rows are exhaustive."""
         self._count(len(rows))
         if not kinds:
             return None if rows else []
@@ -90,7 +89,7 @@ class Coverage:
         return None
 
     def useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
-        """Return whether ``new`` takes a value that no row before it takes."""
+        """Return whether the row ``new`` matches a value that none of ``rows`` matches."""
         self._count(len(rows))
         if not kinds:
             return not rows
@@ -123,7 +122,7 @@ class Coverage:
         return bool(own) and self.useful(inner, own[0], [*parts, *rest])
 
     def _ways(self, kind: Type) -> Ways:
-        """Return all constructors of a type, shown and with their parts; None if they have no end."""
+        """Return the format string and field types of each constructor of a type, or None for an open-ended type."""
         if kind not in self._found:
             self._found[kind] = self._worked_out(kind)
         return self._found[kind]
@@ -168,12 +167,12 @@ class Coverage:
 
 
 def _shown(name: str, fields: Mapping[str, object]) -> str:
-    """Return a format with one place for each field."""
+    """Return a format string with a placeholder for each field."""
     return f"{name}({', '.join(f'{field}: {{}}' for field in fields)})" if fields else name
 
 
 def _flat(rows: Sequence[Row]) -> list[Row]:
-    """Return the rows with one for each of several first spaces."""
+    """Expand each row that starts with a union into one row per alternative."""
     found: list[Row] = []
     todo = list(reversed(rows))
     while todo:
@@ -186,7 +185,7 @@ def _flat(rows: Sequence[Row]) -> list[Row]:
 
 
 def _special(row: Row, name: str, parts: int) -> list[Row]:
-    """Return the row for values made by ``name``, in a list; empty if it takes none of them."""
+    """Specialize a row for the constructor ``name``. Returns a list of that row, or [] if it cannot match."""
     head = row[0]
     if isinstance(head, Wild):
         return [(*[WILD] * parts, *row[1:])]

@@ -1,4 +1,4 @@
-"""The meaning of deprecated syntax; `raftoral.lang.deprecated` has the warnings."""
+"""Compiles deprecated syntax. The warnings are in `raftoral.lang.deprecated`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def contains(c: Expressions, node: ast.Call) -> Typed:
-    """Return the type and IR of ``contains(xs, x)``. Its arguments are checked in the order of the text."""
+    """Return the type and IR of ``contains(xs, x)``. Its arguments are checked in source order."""
     checked = [c.expr(arg.value) for arg in node.args]
     if len(checked) != 2 or any(arg.name for arg in node.args):
         message = "`contains` takes 2 arguments, by position"

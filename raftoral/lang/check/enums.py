@@ -1,6 +1,6 @@
-"""The cases of enums as values.
+"""Checks expressions that construct enum cases.
 
-A case without fields is stored as its name, one with fields as the list of its name and its fields.
+A case without fields is stored as its name, and a case with fields as ``[name, fields]``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def enum_of(c: Expressions, node: ast.Member) -> Enum | None:
-    """Return the enum whose case ``node`` names, or seems to name."""
+    """Return the enum that ``Enum.Case`` refers to, or None. The case itself need not exist."""
     path = c.type_path(node.base)
     if path is None or node.optional:
         return None
@@ -32,7 +32,7 @@ def enum_of(c: Expressions, node: ast.Member) -> Enum | None:
 
 
 def is_outcome(c: Expressions, node: ast.Member) -> bool:
-    """Return whether ``node`` names a case of `outcome`, of which no expression makes a value."""
+    """Return whether ``node`` names a case of `outcome`, which expressions cannot construct."""
     match node:
         case ast.Member(_, ast.Name(_, "outcome"), ast.Ident(_, name), False):
             return name[0].isupper() and c.scope.find("outcome") is None
@@ -41,7 +41,7 @@ def is_outcome(c: Expressions, node: ast.Member) -> bool:
 
 
 def made_outcome(c: Expressions, node: ast.Member) -> Typed:
-    """Report that an outcome is made."""
+    """Report an attempt to construct an outcome."""
     label = "`parallel outcomes` and `for ... parallel outcomes` tell it"
     return c.error("RWF0201", "how a branch ended is told, never made", node.span, label)
 
@@ -49,7 +49,7 @@ def made_outcome(c: Expressions, node: ast.Member) -> Typed:
 def case(
     c: Expressions, enum: Enum, name: ast.Ident, args: Sequence[ast.Arg] | None, span: Span
 ) -> Typed:
-    """Return type and IR of a case; ``args`` is None where it is written without parentheses."""
+    """Return the type and IR of an enum case. ``args`` is None if it is written without parentheses."""
     kind = EnumType(enum.name.text)
     shape = c.definitions.mention(name, enum.cases)
     if shape is None:

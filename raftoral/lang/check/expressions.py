@@ -1,7 +1,7 @@
-"""The types of expressions, and the IR they become.
+"""Infers the types of expressions and generates their IR.
 
-Owns no statement and no effect: an expression is pure by the grammar. Every method answers with the
-type and the IR of one piece; after a report the type is `UNKNOWN`, which fits everywhere.
+The grammar guarantees that expressions are pure, so there are no statements or effects here. Most methods return
+the type and IR of one node. After an error the type is `UNKNOWN`, which is compatible with every type.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ if TYPE_CHECKING:
 
 DEPTH_MAX: Final = 64
 RESULT: Final = "the result"
-"""What reports call the value of a `return`."""
+"""The name of a `return` value in diagnostics."""
 
 STEADY: Final = ".~"
-"""Behind a slot in `Expressions.known`: it was not none once, so only an assignment can have made it so."""
+"""Suffix of a slot in `Expressions.known`: the variable was once not none, so only an assignment can make it none."""
 
 _ERROR_FIELDS: Final[dict[str, Type]] = {"name": STRING, "message": STRING, "attempts": INT}
 
@@ -73,24 +73,24 @@ class Expressions:
         definitions.scopes.append(scope)
         self.pure = pure
         self.shapes: dict[str, Shape] = {}
-        """What has fields beside records: the payloads of signals, what a `parallel` gives."""
+        """Record-like types that no file defines: the payloads of signals and updates, and `parallel` results."""
         self.calls: list[tuple[Node, Function]] = []
         self.known: frozenset[str] = frozenset()
         self.depth = 0
         self.depth_seen = 0
         self.is_constant = False
         self.decoded: list[Type] = []
-        """The types that `decode` names, which the stored unit must know."""
+        """The types that `decode` refers to, which the stored unit must include."""
         self.wrong = False
-        """A type was not found, which its file reports."""
+        """Whether a type or constant was invalid. The file that defines it reports the error."""
         self.own: Mapping[str, Type] | None = None
-        """The fields of `self`; None where there is no run."""
+        """The fields of `self`, or None outside a workflow."""
         self.trusted: list[tuple[int, Span]] = []
-        """Slots and places where `settled` has taken a variable for not none."""
+        """The slots and spans at which `settled` assumed that a variable is not none."""
 
-    # -------------------------------------------------------------- entrances
+    # -------------------------------------------------------------- entry points
     def expr(self, node: ast.Expr, wanted: Type | None = None) -> Typed:
-        """Return type and IR; ``wanted`` helps empty lists and maps, and is not checked."""
+        """Return the type and IR of an expression. ``wanted`` is only a hint for typing lists and maps."""
         self.depth += 1
         self.depth_seen = max(self.depth, self.depth_seen)
         try:
@@ -99,22 +99,22 @@ class Expressions:
                 self.error("RWF0403", message, node.span, "name a part of it with `let`")
                 return UNKNOWN, const(None)
             kind, ir = self._expr(node, wanted)
-            if not self.is_constant:  # That is computed, so its failure is an error.
+            if not self.is_constant:  # Constants are evaluated, so their failures are errors.
                 certain.expression(self, node, ir)
             return kind, ir
         finally:
             self.depth -= 1
 
     def value(self, node: ast.Expr, target: Type, what: str, declared: Span | None = None) -> Node:
-        """Return the IR of an expression that must fit ``target``; a mismatch is reported."""
+        """Return the IR of an expression, and report an error unless it is assignable to ``target``."""
         kind, ir = self.expr(node, target)
         self.must_fit(node, kind, target, what, declared)
         return ir
 
     def untested(self, node: ast.Expr) -> Typed:
-        """Return `expr`, but for a `var` or a checkpoint the type that it has without any test.
+        """Like `expr`, but return the declared type of a `var` or checkpoint, not the narrowed type.
 
-        So a default or a `?.` that a test has made needless means what it always meant.
+        A `??` or `?.` that narrowing makes redundant then still compiles to the same IR.
         """
         path, known = self.path(node) or "0", self.known
         if path in known and self.scope.everything[int(path.partition(".")[0]) - 1].role in (
@@ -126,11 +126,11 @@ class Expressions:
         return found
 
     def settled(self, node: ast.Expr, kind: Type) -> Type:
-        """Return the type of a value where none would be an error.
+        """Narrow an optional type, for a context in which none would be an error.
 
-        A variable that was tested stays not none if it is never assigned anything that may be none. That
-        is known only at the end of the body, which checks `trusted`. Asking only in place of an error
-        keeps the IR of every other expression independent of it.
+        A variable that passed a none check stays non-none if no assignment to it can be none. That is known only
+        at the end of the body, where `trusted` is checked. Call this only where an error would be reported
+        otherwise, so that it cannot affect the IR of any other expression.
         """
         if isinstance(kind, OptionalType) and f"{(path := self.path(node))}{STEADY}" in self.known:
             self.trusted.append((int(path or 0), node.span))
@@ -140,7 +140,7 @@ class Expressions:
     def must_fit(
         self, node: ast.Expr, kind: Type, target: Type, what: str, declared: Span | None
     ) -> None:
-        """Report an expression whose type does not fit ``target``."""
+        """Report an error unless the type ``kind`` is assignable to ``target``."""
         if fits(kind, target) or fits(kind := self.settled(node, kind), target):
             return
         code, message, notes = "RWF0210", f"{what} is {show(target)}, not {show(kind)}", ()
@@ -171,29 +171,29 @@ class Expressions:
     def constant(
         self, node: ast.Expr, target: Type, what: str, home: Definitions | None = None
     ) -> Value:
-        """Return the value of a constant expression of the file ``home``; None after a report."""
+        """Evaluate a constant expression in the file ``home``. Returns None if an error was reported."""
         return constants.constant(self, home or self.definitions, node, target, what)[1]
 
     def fresh(self, home: Definitions, diagnostics: Diagnostics, what: str) -> Expressions:
-        """Return a checker of constant expressions of the file ``home``, as deep as this one is."""
+        """Return a checker for constant expressions in the file ``home``, starting at the current depth."""
         made = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
         made.depth, made.is_constant = self.depth, True
         return made
 
     def type_of(self, ref: ast.TypeRef) -> Type:
-        """Return the type that is written there; `UNKNOWN` after a report."""
+        """Resolve a type annotation. Returns `UNKNOWN` if an error was reported."""
         kind = self.definitions.type_of(ref)
         self.wrong = self.wrong or kind == UNKNOWN
         return kind
 
     def error(self, code: str, message: str, span: Span, label: str = "") -> Typed:
-        """Report, and answer with what fits everywhere."""
+        """Report an error, and return `UNKNOWN` with placeholder IR."""
         self.diagnostics.error(code, message, span, label)
         return UNKNOWN, const(None)
 
     @contextmanager
     def knowing(self, facts: frozenset[str]) -> Iterator[None]:
-        """Treat the named values as not none inside."""
+        """Treat the paths in ``facts`` as not none inside the `with` block."""
         before = self.known
         self.known = before | facts
         try:
@@ -201,11 +201,11 @@ class Expressions:
         finally:
             self.known &= before
 
-    # -------------------------------------------------------------- what is known not to be none
+    # -------------------------------------------------------------- narrowing of optional types
     def facts(
         self, node: ast.Expr, depth: int = DEPTH_MAX
     ) -> tuple[frozenset[str], frozenset[str]]:
-        """Return which values are not none if the condition holds, and if it does not."""
+        """Return the paths that are not none if a condition is true, and those if it is false."""
         nothing: frozenset[str] = frozenset()
         depth -= 1
         if depth < 0:
@@ -218,7 +218,7 @@ class Expressions:
                 found = frozenset([path, *[path + STEADY] * path.isdecimal()])
                 return (found, nothing) if negated else (nothing, found)
             case ast.Binary(span, "==" | "!=" as operator, operand, ast.Literal(_, None)):
-                # An error of its own, which need not cause others.
+                # `== none` is an error. Narrow anyway, to avoid follow-on errors.
                 return self.facts(ast.IsNone(span, operand, operator == "!="), depth)
             case ast.IsShape(_, operand, _, negated):
                 path = self.path(operand)
@@ -235,7 +235,7 @@ class Expressions:
                 return nothing, nothing
 
     def path(self, node: ast.Expr) -> str | None:
-        """Return a key for a name and its fields; None for others."""
+        """Return the narrowing key of a variable or a chain of its fields, or None for other expressions."""
         names: list[str] = []
         while isinstance(node, ast.Member):
             names.append(node.name.text)
@@ -249,7 +249,7 @@ class Expressions:
             return None
         return ".".join((str(variable.slot), *reversed(names)))
 
-    # -------------------------------------------------------------- one method a kind
+    # -------------------------------------------------------------- one method per node type
     def _expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
         match node:
             case ast.Literal(_, value):
@@ -300,7 +300,7 @@ class Expressions:
         return const(part) if isinstance(part, str) else self.as_text(part)
 
     def as_text(self, node: ast.Expr) -> Node:
-        """Return the IR of a value as a text."""
+        """Return the IR of an expression converted to a string."""
         kind, ir = self.expr(node)
         if isinstance(kind, CallbackType):
             self.error("RWF0215", "a callback has a `.token`, and no text", node.span)
@@ -332,7 +332,7 @@ class Expressions:
         return UNKNOWN, const(None)
 
     def type_path(self, node: ast.Expr) -> tuple[Definitions, str] | None:
-        """Return the file and the capital name that ``Name`` or ``alias.Name`` stands for."""
+        """Return the defining file and the name for a capitalized ``Name`` or ``alias.Name``, or None."""
         match node:
             case ast.TypeName(_, name):
                 return self.definitions, name
@@ -343,7 +343,7 @@ class Expressions:
                 return None
 
     def imported(self, alias: str) -> Definitions | None:
-        """Return the file that is imported under a name, unless a variable hides it."""
+        """Return the file that is imported as ``alias``, unless a variable shadows the alias."""
         if alias not in self.definitions.imports or self.scope.find(alias):
             return None
         self.definitions.used.add(alias)
@@ -372,7 +372,7 @@ class Expressions:
         return self.error("RWF0201", f"cannot find `{name}`", node.span, label)
 
     def shape(self, kind: Type) -> Shape | None:
-        """Return the fields of a record, of a signal's payload, or of what a `parallel` gives."""
+        """Return the fields of a record, a signal's payload or a `parallel` result. None for other types."""
         if not isinstance(kind, RecordType):
             return None
         return self.definitions.known.records.get(kind.name) or self.shapes.get(kind.name)

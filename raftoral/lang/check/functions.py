@@ -1,4 +1,4 @@
-"""Functions: pure, without recursion, of a bounded depth; what they call, and their IR."""
+"""Checks functions, which must be pure, non-recursive and of bounded depth, and generates their IR."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostics
 
 STACK_MAX: Final = 250
-"""Levels of expressions and blocks along a chain of calls, so that no run needs a deep stack."""
+"""The deepest nesting of expressions and blocks along a call chain, so that no run needs a deep stack."""
 
 
 @node
 class Compiled:
-    """The IR of a function, the functions that it calls, and how deep it goes."""
+    """A checked function: its IR, the functions that it calls, and its nesting depth."""
 
     function: Function
     parameters: int
@@ -34,7 +34,7 @@ class Compiled:
     decoded: list[Type]
     height: int
     checked: Body
-    """What the checker knows of it: variables and places, for a debugger."""
+    """The checker's state, from which a debugger reads variables and spans."""
 
 
 Functions: TypeAlias = "dict[tuple[str, str], Compiled]"
@@ -78,9 +78,9 @@ def check_function(
 
 
 def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> None:
-    """Report functions of the file ``path`` that reach themselves or whose calls go too deep.
+    """Report functions in the file ``path`` that are recursive or whose calls nest too deeply.
 
-    Other files are there already, without mistakes.
+    ``functions`` also holds those of the imported files, which have already passed this check.
     """
     uses = {key: {called.key for _, called in one.calls} for key, one in functions.items()}
     for cycle in cycles(uses):
@@ -105,7 +105,7 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
 def closed(
     calls: Iterable[tuple[Node, Function]], functions: Functions
 ) -> tuple[dict[tuple[str, str], int], Node]:
-    """Return the numbers of the functions that are reached from ``calls``, and their IR."""
+    """Number the functions that are reachable from ``calls``. Returns the numbers and the functions' IR."""
     order = order_of([function.key for _, function in calls], functions)
     numbers = {key: number for number, key in enumerate(order)}
     made = [functions[key] for key in order]
@@ -113,7 +113,7 @@ def closed(
 
 
 def order_of(wanted: Iterable[tuple[str, str]], functions: Functions) -> list[tuple[str, str]]:
-    """Return the functions that are reached from ``wanted``, each behind those that it calls."""
+    """Return the functions that are reachable from ``wanted``, callees before callers."""
     done: dict[tuple[str, str], None] = {}
     todo = [(key, False) for key in reversed(list(wanted))]
     while todo:

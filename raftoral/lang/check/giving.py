@@ -1,4 +1,4 @@
-"""What a block gives to what is around it."""
+"""Collects the `give` statements of a branch, to infer its result type."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class GiveTarget:
-    """Where a `give` leads: the types that were given so far, and where."""
+    """The type and span of each `give` seen so far for one branch or race."""
 
     kinds: list[tuple[Type, Span]] = field(default_factory=list)

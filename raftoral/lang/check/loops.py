@@ -1,4 +1,4 @@
-"""Loops: `while`, and `for` one after the other or all at once."""
+"""Checks loops: `while`, and sequential and parallel `for`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def loop_body(b: Body, block: ast.Block, key: str) -> tuple[Node, int]:
-    """Return the IR of a loop's body and the number of this loop among those of its name."""
+    """Return the IR of a loop's body, and the loop's number among the loops of the same name."""
     steps, turns, effects = b.steps, b.turns, b.effects
     b.steps, b.turns = {}, {}
     b.loops += 1
@@ -32,7 +32,7 @@ def loop_body(b: Body, block: ast.Block, key: str) -> tuple[Node, int]:
 
 
 def number_of(b: Body, key: str) -> int:
-    """Return how many loops of this name the scope has already, and count this one."""
+    """Return the next number for a loop of this name in the current scope, starting at 0."""
     number = b.turns.get(key, 0)
     b.turns[key] = number + 1
     return number
@@ -40,7 +40,7 @@ def number_of(b: Body, key: str) -> int:
 
 def loop_while(b: Body, node: ast.While) -> Node:
     """Return the IR of a `while`."""
-    b.forget(node.block)  # An earlier turn may have assigned it.
+    b.forget(node.block)  # An earlier iteration may have assigned to a narrowed variable.
     condition = b.value(node.condition, BOOL, "a condition")
     limit = const(0)
     if node.limit is None:

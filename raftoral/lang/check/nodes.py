@@ -1,4 +1,4 @@
-"""The nodes of the IR as the checker makes them, and what its methods answer with."""
+"""Helpers for building IR nodes, and the return types of the checker's methods."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ Typed: TypeAlias = "tuple[Type, Node]"
 """The type of an expression and its IR."""
 
 Checked: TypeAlias = "tuple[Node | None, bool]"
-"""The IR of a statement (None if it has none), and whether nothing behind it is ever reached."""
+"""The IR of a statement (None if it has none), and whether the code after it is unreachable."""
 
 
 def numbered(node: Any, numbers: Mapping[tuple[str, str], int]) -> Any:
-    """Return a copy of IR whose calls name functions by number and not by `Function.key`."""
+    """Return a copy of the IR in which calls refer to functions by number instead of `Function.key`."""
     if type(node) is not list:
         return node
     if len(node) == 3 and node[0] == "call" and type(node[1]) is tuple:

@@ -1,4 +1,4 @@
-"""Operators between values: what they mean for which types."""
+"""Checks unary and binary operators, and selects the primitive for their operand types."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def negative(c: Expressions, node: ast.Unary) -> Typed:
 
 
 def binary(c: Expressions, node: ast.Binary) -> Typed:
-    """Return the type and IR of an operator between two values."""
+    """Return the type and IR of a binary operation."""
     operator = node.operator
     if operator in ("and", "or"):
         return logic(c, node)
@@ -83,7 +83,7 @@ def binary(c: Expressions, node: ast.Binary) -> Typed:
 
 
 def _ranks(c: Expressions, kind: Type) -> Node | None:
-    """Return the places of an enum's cases, if it has an order: when no case has fields."""
+    """Return a constant map from each enum case to its position, or None unless all cases are without fields."""
     enum = c.definitions.known.enums.get(kind.name) if isinstance(kind, EnumType) else None
     if enum is None or any(case.fields for case in enum.cases.values()):
         return None
@@ -147,7 +147,7 @@ def contained(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node
 
 
 def two_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
-    """Report two amounts whose currencies are known to differ."""
+    """Report two amounts whose currencies are known to differ. Returns whether they do."""
     if not isinstance(left, MoneyType) or not isinstance(right, MoneyType):
         return False
     if not left.currency or not right.currency or left.currency == right.currency:
@@ -165,7 +165,7 @@ def two_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) ->
 
 
 def no_meaning(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
-    """Report an operator that its operands do not have."""
+    """Report an operator that does not support its operand types."""
     operator = node.operator
     if two_currencies(c, node, left, right):
         return (BOOL if operator in _COMPARISONS else left), const(None)
@@ -187,7 +187,7 @@ def no_meaning(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typ
 
 
 def _what_works(kind: Type) -> tuple[str, ...]:
-    """Return the operators that a type has, or what stands in for them."""
+    """Return help that lists the operators of a type, or what to use instead."""
     match kind:
         case EnumType():
             return ("an enum has an order only if no case has fields; else use `is` or `match`",)
@@ -204,7 +204,7 @@ def _what_works(kind: Type) -> tuple[str, ...]:
 
 
 def _mended(operator: str, left: Type, right: Type) -> tuple[str, ...]:
-    """Return the most likely corrections of two operands that do not go together, if any."""
+    """Return help with the most likely correction for mismatched operands, if there is one."""
     if operator == "+" and STRING in (left, right):
         return ('write a text with a hole: "... {value}"',)
     number = INT in (left, right) or DECIMAL in (left, right)
@@ -246,7 +246,7 @@ def literal_type(value: Value) -> Type:
 
 
 def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
-    """Return result, primitive and whether its arguments change places; None for no meaning."""
+    """Return the result type, the primitive and whether to swap the operands, or None if unsupported."""
     if operator in _ORDER:
         return _comparison(_ORDER[operator], left, right)
     if number(left) and number(right):

@@ -1,7 +1,8 @@
-"""Patterns: what they mean for a type, which names they bind, and whether all values have a case.
+"""Checks patterns against a type, and computes their IR, their bindings and the values that they match.
 
-The cases of a `match` are rows of a matrix of patterns. Whether a value is left over, and whether a
-case is ever reached, follow from specialising the matrix by one constructor after the other.
+The cases of a `match` form the rows of a pattern matrix. `coverage` specializes that matrix by one constructor at
+a time, to find unmatched values and unreachable cases.
+
 Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
 """
 
@@ -38,14 +39,14 @@ if TYPE_CHECKING:
     from raftoral.lang.definitions import Enum, Shape
 
 Bound: TypeAlias = "list[tuple[ast.Ident, Type, Node]]"
-"""The names that a pattern binds; each node gets its slot once the name is declared."""
+"""The names that a pattern binds. The slot in each node is filled in when the name is declared."""
 
 DEPTH_MAX: Final = 16
 
 
 @node
 class Tested:
-    """A pattern: its IR, the values that it takes, and the names that it binds."""
+    """A checked pattern: its IR, the values that it matches, and the names that it binds."""
 
     ir: Node
     space: Space
@@ -66,7 +67,7 @@ def is_shape(c: Expressions, node: ast.IsShape) -> Typed:
 
 
 def pattern(c: Expressions, node: ast.Pattern, kind: Type, depth: int = 0) -> Tested:
-    """Return what a pattern means for values of the type ``kind``."""
+    """Check a pattern against values of the type ``kind``."""
     if depth > DEPTH_MAX:
         c.error("RWF0403", f"patterns are nested deeper than {DEPTH_MAX} levels", node.span)
         return Tested(["any"], WILD, [])
@@ -116,7 +117,7 @@ def _alternatives(
 
 
 def _refused(c: Expressions, node: ast.ShapePattern, depth: int) -> Tested:
-    """Return what stands in for a pattern that was reported: its names are there, of any type."""
+    """Return a wildcard in place of an invalid pattern. Its names are still bound, with unknown types."""
     inner = (pattern(c, one.pattern, UNKNOWN, depth + 1) for one in node.fields or ())
     return Tested(["any"], WILD, [each for one in inner for each in one.bound])
 
@@ -190,7 +191,7 @@ def _wanted(c: Expressions, node: ast.ShapePattern, kind: Type, named: Type) -> 
 def _failed(
     c: Expressions, node: ast.ShapePattern, case: Shape, depth: int
 ) -> tuple[Node, tuple[Space, ...], Bound]:
-    """Return `_fields` of `outcome.Failed`; one that names its error also has the fields of that."""
+    """Like `_fields`, for `outcome.Failed`. A pattern that names the error can also match that error's fields."""
     own = tuple(one for one in node.fields or () if one.name.text in case.fields)
     more = tuple(one for one in node.fields or () if one not in own)
     error = None
@@ -207,7 +208,7 @@ def _failed(
         c, changed(node, name=error.name, fields=more), error, depth
     )
     if any(space != WILD for space in spaces):
-        message = Con(repr(inner))  # It takes only some of the failures of that name.
+        message = Con(repr(inner))  # matches only some failures with that name
     fields.append(["details", ["error_fields", error.name.text, inner]])
     return fields, (name, message), bound + more_bound
 

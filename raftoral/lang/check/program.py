@@ -1,7 +1,7 @@
-"""The checks of a whole program: a file and all that it imports.
+"""Checks a whole program: a file and everything that it imports.
 
-Effects where they may stand, steps named once in a scope, a value on every path, errors that exist,
-loops with a bound. Adds reports to the one list; gives no unit while there is an error.
+This covers where effects are allowed, unique step names per scope, a return value on every path, defined errors
+and bounded loops. All diagnostics go to one collection, and no units are built if there is an error.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class Program:
-    """A file and its imports. ``load`` gives a source by its path from the first file's folder."""
+    """A file and its imports. ``load`` reads a source by its path relative to the main file's directory."""
 
     def __init__(
         self, load: Callable[[str], Source | None], *, narrows_variables: bool = True
@@ -41,12 +41,12 @@ class Program:
         self.units: tuple[Unit, ...] = ()
         self.trials: tuple[Trial, ...] = ()
         self.sources: dict[str, Source] = {}
-        """The imported files, by their path."""
+        """The imported files, by path."""
         self.types: dict[Span, str] = {}
-        """The types of the values of the first file, by where their names are declared."""
+        """The type of each variable in the main file, keyed by the span of its declaration."""
         self.mentions: list[Mention] = []
         self.workflows: list[Workflow] = []
-        """What the checker knows of each of `units`."""
+        """The checker's state for each of `units`."""
         self.functions: Functions = {}
         self._load = load
         self._known = Known(narrows_variables=narrows_variables)
@@ -54,7 +54,7 @@ class Program:
         self._bytes = 0
 
     def check(self, tree: ast.File, source: Source, diagnostics: Diagnostics) -> None:
-        """Check the first file; `units` and `trials` are there afterwards if all is well."""
+        """Check the main file. Sets `units` and `trials` if there are no errors."""
         name = source.path.replace("\\", "/").rsplit("/", 1)[-1]
         definitions = self._file(tree, name, diagnostics, (name,))
         if definitions is None:
@@ -97,7 +97,7 @@ class Program:
             if found is not None:
                 imports[alias] = found
         if len(imports) < len(wanted):
-            return None  # a name that is missing now may be in what was not read
+            return None  # an undefined name might be in the import that failed
         definitions = Definitions(tree, diagnostics, path=path, imports=imports, known=self._known)
         probe = Expressions(definitions, diagnostics, Scope(diagnostics, "a constant"))
         for name, constant in definitions.constants.items():
@@ -113,7 +113,7 @@ class Program:
     def _imported(
         self, item: ast.Import, importer: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
-        """Return the definitions of an imported file; None after a report."""
+        """Return the definitions of an imported file, or None if an error was reported."""
         path = path_of(importer, item.path)
         if path in chain:
             way = " -> ".join((*chain[chain.index(path) :], path))
@@ -161,7 +161,7 @@ def _imports(tree: ast.File) -> dict[str, ast.Import]:
 
 
 def _check_defaults(probe: Expressions, definitions: Definitions) -> None:
-    """Check the defaults of fields and parameters where they are written, used or not."""
+    """Check the defaults of all fields and parameters at their declarations, even if they are unused."""
     shapes = [*definitions.records.values(), *definitions.errors.values()]
     shapes += [case for enum in definitions.enums.values() for case in enum.cases.values()]
     fields = [f for shape in shapes for f in shape.fields.values()]

@@ -1,10 +1,11 @@
-"""The largest history that a workflow can have, worked out from its IR.
+"""Computes an upper bound on the length of a workflow's history from its IR.
 
-Exact where bounds are constant. Requests from outside (to cancel, to pause) are not counted, nor the
-parts that an activity remembers, nor signals that `where` passes over, nor
- how often a failing compensation is tried until it succeeds. A
-loop over a list of unknown length counts as an amount per turn. Attempts that fail and are repeated
-are events up to the tenth, and then those whose number is a power of two.
+The bound is exact if all loop bounds are constant. A loop with an unknown number of iterations contributes a
+count per iteration. Retried attempts write an event for each of the first ten failures, and then only for those
+whose number is a power of two.
+
+Not counted are external requests (cancel, pause), values that an activity remembers, signals that `where`
+discards, and the repeated attempts of a compensation that is retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -18,47 +19,47 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostics
 
 HISTORY_EVENTS_MAX: Final = 20_000
-"""How long a history may grow; the same as `raftoral.replay.history` says."""
+"""The most events in a history. Must equal the limit in `raftoral.replay.history`."""
 
 _ENDS: Final = 2
-"""`Started` and `Ended`."""
+"""`RunStarted` and `RunEnded`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """At most ``events``, and as many more as ``turns`` says: (loop, events of one turn)."""
+    """An upper bound: ``events``, plus a count per iteration for each (loop, count) in ``turns``."""
 
     events: int = 0
     turns: tuple[tuple[str, int], ...] = ()
 
     def __add__(self, other: Size) -> Size:
-        """Return the size of one behind the other."""
+        """Return the size of two parts that run in sequence."""
         return Size(self.events + other.events, self.turns + other.turns)
 
     def __or__(self, other: Size) -> Size:
-        """Return the size of one or the other, whichever is larger."""
+        """Return the size of two alternatives, which is the larger of the two."""
         extra = tuple(turn for turn in other.turns if turn not in self.turns)
         return Size(max(self.events, other.events), self.turns + extra)
 
     def times(self, count: int | None, name: str) -> Size:
-        """Return the size of so many turns; None is an unknown number."""
+        """Return the size of ``count`` iterations. None means an unknown number."""
         if count is not None:
             return Size(self.events * count, tuple((n, e * count) for n, e in self.turns))
         return Size(0, ((name, self.events), *self.turns)) if self.events else Size(0, self.turns)
 
     def __str__(self) -> str:
-        """Return it as people read it."""
+        """Format the bound for `raftoral check`."""
         more = [f"{events:,} for each turn of `{name}`" for name, events in self.turns]
         return ", and ".join([f"{self.events:,} events", *more])
 
 
 def largest(body: Node) -> Size:
-    """Return the size of the largest history of a body, its beginning and end included."""
+    """Return the size of a body's largest history, including its start and end events."""
     return Size(_ENDS) + _block(body)
 
 
 def check_size(workflow: Workflow, diagnostics: Diagnostics) -> None:
-    """Warn about a workflow whose loops can write more than a history holds."""
+    """Warn if a workflow can write more events than a history holds."""
     size = largest(workflow.body)
     if size.events > HISTORY_EVENTS_MAX:
         diagnostics.warning(
@@ -134,7 +135,7 @@ def _race(ways: Node) -> Size:
 
 
 def _source(source: Node) -> Size:
-    return Size(0 if source[0] == "callback" else 1)  # a callback's two were counted as it opened
+    return Size(0 if source[0] == "callback" else 1)  # `callback` already counted both events
 
 
 def _compute(clauses: list[Any]) -> Size:
@@ -142,7 +143,7 @@ def _compute(clauses: list[Any]) -> Size:
     attempts = 1 if policy is None else int(policy[0])
     failures = attempts - 1
     if failures > 10:
-        failures = 10 + failures.bit_length() - 4  # as `raftoral.replay.history.is_beside` has it
+        failures = 10 + failures.bit_length() - 4  # as in `raftoral.replay.history.is_beside`
     return Size(1 + failures + (attempts if once else 0) + (0 if deadline is None else 1))
 
 
@@ -155,7 +156,7 @@ def _constant(node: Node) -> int | None:
 
 
 def _length(node: Node) -> int | None:
-    """Return how many items a list has, where the text says so."""
+    """Return the length of a list if it is known at compile time."""
     match node:
         case ["list", items]:
             return len(items)

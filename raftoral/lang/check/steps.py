@@ -1,4 +1,4 @@
-"""`compute`: activities, their clauses, and what takes them back."""
+"""Checks `compute` statements: the activity, its clauses and its compensation."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def _now(b: Body, node: ast.ComputeStmt) -> Node:
 
 
 def _activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> Activity | None:
-    """Return the contract of an activity; None after a report."""
+    """Resolve an activity by name. Returns None if an error was reported."""
     found: Activity | None = b.definitions.find("activities", name.text)
     if found is None:
         _unknown_activity(b, name, args)
@@ -128,7 +128,7 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
 
 
 def _compensate(b: Body, node: ast.Compensate) -> Node | None:
-    """Return the IR of the activity that takes a step back."""
+    """Return the IR of a step's compensation."""
     if not b.saga:
         message = "`compensate` is for a step of a saga"
         b.error("RWF0332", message, node.activity.span, "no `saga { ... }` around this")
@@ -143,7 +143,7 @@ def _compensate(b: Body, node: ast.Compensate) -> Node | None:
 
 
 def _defaults(b: Body, activity: Activity, clauses: list[Any], at: ast.Ident) -> list[Any]:
-    """Fill in the activity's own timeout; warn where there is none at all."""
+    """Fill in the activity's default timeout, and warn if there is no timeout or deadline."""
     timeout = activity.definition.timeout
     if clauses[1] is None and timeout is not None:
         clauses[1] = const(constants.once(b, activity.home, timeout, DURATION, "a timeout"))
@@ -159,7 +159,7 @@ def _defaults(b: Body, activity: Activity, clauses: list[Any], at: ast.Ident) ->
 
 
 def _warn_twice(b: Body, node: ast.ComputeStmt, activity: Activity, clauses: list[Any]) -> None:
-    """Warn about a retry of an activity that does not say it can bear one."""
+    """Warn about retrying an activity that is not declared `idempotent` and has no `key`."""
     if clauses[0] is None or clauses[4] is not None or activity.definition.idempotent:
         return
     b.diagnostics.warning(
@@ -178,9 +178,9 @@ def _warn_twice(b: Body, node: ast.ComputeStmt, activity: Activity, clauses: lis
 def options(
     b: Body, clauses: Sequence[ast.Clause], what: str, allowed: frozenset[str]
 ) -> list[Any]:
-    """Return ``[policy, timeout, deadline, heartbeat, key, once]``; each None if it is not there.
+    """Return ``[policy, timeout, deadline, heartbeat, key, once]``. Absent clauses are None, or False for ``once``.
 
-    Behind them stands ``[queue, by]`` if there is a limit.
+    With a `limit` clause, ``[queue, by]`` is appended.
     """
     found: dict[str, Any] = {}
     for clause in clauses:
@@ -232,7 +232,7 @@ def _named(b: Body, name: ast.Ident) -> Node | None:
 
 
 def policy_of(b: Any, home: Definitions, policy: ast.PolicyDef) -> Node | None:
-    """Return the IR of a named policy, whose pauses are constant."""
+    """Return the IR of a named policy, whose delays must be constant."""
     retry_ = policy.retry
     pauses: list[Node | None] = [None, None]
     if retry_.backoff is not None:
@@ -254,7 +254,7 @@ def retry(b: Body, clause: ast.Retry) -> Node | None:
 
 
 def _policy(b: Any, home: Definitions, clause: ast.Retry, pauses: list[Node | None]) -> Node | None:
-    """Return the IR of a policy; what is wrong is reported by its own file, ``b`` is None else."""
+    """Return the IR of a retry policy. ``b`` is None for an imported policy, whose own file reports its errors."""
     factor = 200 if clause.backoff is None else clause.backoff.factor_percent
     if b is not None:
         if not 1 <= clause.attempts <= ATTEMPTS_MAX:

@@ -1,7 +1,7 @@
-"""Test blocks: what a run is given, what its activities answer, what happens, what is expected.
+"""Checks test blocks: the input, the mocks, the timed events and the expectations.
 
-A checked test is a `Trial`: plain IR, for a runner that knows the virtual clock. It is not part of
-any stored unit.
+A checked test is a `Trial`, which holds plain IR for the test runner to execute on a virtual clock. Tests are not
+part of any stored unit.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 Wanted: TypeAlias = "tuple[tuple[int, str, Node], ...]"
-"""The arguments that select calls: position, name and value of each."""
+"""The arguments that a call must match: the position, name and value of each."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mocked:
-    """What a name answers: ``times`` times (None: ever after); ``fails`` holds a failure."""
+    """A mocked outcome for ``times`` calls (None: all further calls). If ``fails`` is set, ``value`` is an error."""
 
     name: str
     fails: bool
@@ -57,7 +57,7 @@ class Mocked:
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """``calls(name(args))``, and the slot that an expectation reads the number from."""
+    """``calls(name(args))``, and the slot from which an expectation reads the count."""
 
     slot: int
     name: str
@@ -66,10 +66,10 @@ class Counted:
 
 @dataclass(frozen=True, slots=True)
 class TestEvent:
-    """What happens ``when``: ``what`` is signal, update, callback, crash or cancel.
+    """An event at time ``when``. ``what`` is signal, update, callback, crash or cancel.
 
-    ``given`` maps the fields of a signal or update, or holds the one value that completes a
-    callback, which ``fails`` or not. ``child`` is the workflow that it is sent to, if not the tested one.
+    ``given`` holds the fields of a signal or update, or the single value that completes a callback; with
+    ``fails``, that value is an error. ``child`` is the receiving workflow, if it is not the one under test.
     """
 
     when: Node
@@ -82,9 +82,9 @@ class TestEvent:
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """What holds ``when``, or in the end: an expression, or the run's failure and some of its fields.
+    """A check at time ``when`` or at the end: an expression, or the run's failure and some of its fields.
 
-    ``counted`` and ``queries`` (slot and name) are what the expression reads besides the outcome.
+    ``counted`` and ``queries`` (slot and name) are the values that the expression reads besides the run's outcome.
     """
 
     span: Span
@@ -98,11 +98,11 @@ class Expectation:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One test of one version of a workflow.
+    """A checked test for one version of a workflow.
 
-    Expectations are expressions over a frame of ``result``, ``failure`` (a text, or none),
-    ``elapsed`` and the ``cells``, in that order behind the meter. Functions are named by their keys in
-    the IR; ``numbers`` are their places in ``functions``.
+    Expectations are evaluated in a frame that holds the meter, ``result``, ``failure`` (a string or none),
+    ``elapsed`` and the checkpoints in ``cells``, in that order. The IR refers to functions by key, and
+    ``numbers`` maps each key to an index in ``functions``.
     """
 
     title: str
@@ -122,7 +122,7 @@ class Trial:
 
 
 def closed_over(trial: Trial, functions: Functions) -> Trial:
-    """Return the test with the functions that it calls; only while nothing is wrong."""
+    """Return the test with the IR of the functions that it calls. Requires a program without errors."""
     numbers, made = closed(trial.called, functions)
     return replace(trial, called=(), numbers=numbers, functions=made)
 
@@ -133,7 +133,7 @@ def check_test(
     diagnostics: Diagnostics,
     workflows: Sequence[Workflow],
 ) -> Trial | None:
-    """Check one test block; None after a report."""
+    """Check a test block. Returns None if its workflow is undefined."""
     name = test.workflow
     found = [w for w in workflows if w.node.name.text == name.text]
     if test.version is not None:
@@ -198,7 +198,7 @@ class _Test(Expressions):
         )
 
     def declare_outcome(self) -> None:
-        """Enter what an expectation may speak of: the result, the failure, the time, the cells."""
+        """Declare the variables that expectations can read: result, failure, elapsed time and checkpoints."""
         span = self.test.workflow.span
         known: list[tuple[str, Type]] = [
             ("result", self.workflow.output),
@@ -246,7 +246,7 @@ class _Test(Expressions):
     def error_fields(
         self, name: ast.Ident, args: Sequence[ast.Arg], span: Span
     ) -> tuple[tuple[str, Node], ...]:
-        """Return the fields that are expected of an error; those that are not named may have any value."""
+        """Return the expected fields of an error. Fields that are not named may have any value."""
         shape = self.definitions.find("errors", name.text)
         fields = {} if shape is None else shape.fields
         named = {arg.name and arg.name.text for arg in args}
@@ -255,7 +255,7 @@ class _Test(Expressions):
         return self.pairs(args, fields, f"error {name.text}", span)
 
     def plain(self, name: ast.Ident) -> str:
-        """Return the name that the run uses, without that of an import."""
+        """Return the name of an activity or a child without its import alias, as the run uses it."""
         for table in ("activities", "children"):
             found = self.definitions.find(table, name.text)
             if found is not None:
@@ -264,7 +264,7 @@ class _Test(Expressions):
         return name.text
 
     def mocked(self, name: ast.Ident, args: Sequence[ast.Arg]) -> tuple[Type, Wanted]:
-        """Return what an activity or a child results in, and the arguments that select its calls."""
+        """Return the result type of an activity or a child, and the arguments that its calls must match."""
         children = self.definitions.find("children", name.text) or [None]
         found = self.definitions.find("activities", name.text) or children[-1]
         if found is not None:
@@ -276,7 +276,7 @@ class _Test(Expressions):
         return UNKNOWN, ()
 
     def wanted(self, args: Sequence[ast.Arg], params: dict[str, Field], of: ast.Ident) -> Wanted:
-        """Return the arguments that are given; the others may have any value."""
+        """Return the arguments that a call must match. Omitted arguments match any value."""
         places = {name: place for place, name in enumerate(params)}
         given = {arg.name.text if arg.name else place for place, arg in enumerate(args)}
         values = arguments(self, args, params, f"`{of.text}`", of.span, partial=True)
@@ -323,7 +323,7 @@ class _Test(Expressions):
                 return TestEvent(when, "callback", name.text, (("", value),), fails, child)
 
     def receiver(self, path: ast.Ident) -> tuple[Workflow | None, str, ast.Ident]:
-        """Return the workflow that ``child.name`` is sent to (None after a report), and both parts."""
+        """Resolve ``child.name`` to the receiving workflow (None if an error was reported), child and name."""
         child, _, last = path.text.rpartition(".")
         name = ast.Ident(path.span._replace(start=path.span.end - len(last)), last)
         if not child:

@@ -1,4 +1,4 @@
-"""A checked workflow as the closed unit that is stored: everything that a run of it needs."""
+"""Builds the self-contained `Unit` that is stored for a checked workflow."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 def unit_of(
     w: Workflow, source: Source, functions: Functions, imported: Mapping[str, Source]
 ) -> Unit:
-    """Return the unit of a workflow; only while nothing is wrong."""
+    """Build the unit of a workflow. Requires a program without errors."""
     return _Maker(w, functions).unit(source, imported)
 
 
 def types_of(w: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
-    """Return the records and enums that these types reach, as a unit keeps them."""
+    """Return the IR of the records and enums that are reachable from these types."""
     maker = _Maker(w, {})
     maker.kinds += kinds
     return maker.types()
@@ -122,7 +122,7 @@ class _Maker:
         )
 
     def type(self, kind: Type) -> Node:
-        """Return a type as the IR keeps it; its records and enums become part of the unit."""
+        """Encode a type for the IR, and include its records and enums in the unit."""
         self.kinds.append(kind)
         return to_ir(kind)
 
@@ -142,7 +142,7 @@ class _Maker:
         ]
 
     def types(self) -> tuple[Node, Node]:
-        """Return the records and enums that values of the unit's types may hold."""
+        """Return the IR of the records and enums that are reachable from the unit's types."""
         known = self.known
         records: dict[str, Node] = {}
         enums: dict[str, Node] = {}
@@ -174,7 +174,7 @@ class _Maker:
 
 
 def _doc(source: Source, start: int) -> str:
-    """Return the ``##`` comment right above a definition."""
+    """Return the ``##`` comment directly above a definition."""
     number = source.place(start)[0] - 1
     lines: list[str] = []
     while number >= 1 and source.line(number).startswith("##"):

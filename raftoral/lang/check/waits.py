@@ -1,4 +1,4 @@
-"""Statements that wait for something from outside: signals, updates, callbacks."""
+"""Checks the statements that wait for signals, updates and callbacks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def callback(b: Body, node: ast.CallbackStmt) -> Node:
-    """Return the IR of a `callback`, which opens one; `await` waits for it."""
+    """Return the IR of a `callback` statement, which opens a callback for a later `await`."""
     kind = b.type_of(node.type)
     b.decoded.append(kind)
     options = steps.options(b, node.clauses, "a callback", frozenset({"timeout", "heartbeat"}))
@@ -65,10 +65,10 @@ def wait(b: Body, node: ast.Await) -> Node:
 
 
 def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node:
-    """Return what is waited for: its kind and where its value goes.
+    """Return the IR of what an `await` or `on` waits for, with the slot that receives its value.
 
-    ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", place, slot]``.
-    Behind the slot of a signal stands the condition of its `where`, if it has one.
+    The IR is ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", place, slot]``. The
+    `where` condition of a signal, if any, follows its slot.
     """
     name = node.source
     variable = b.scope.find(name.text)

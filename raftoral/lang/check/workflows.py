@@ -1,4 +1,4 @@
-"""One workflow: its signature, what it declares in its body, and its body."""
+"""Checks a workflow: its signature, its signals, updates and queries, and its body."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ SELF: Final[dict[str, Type]] = {
     "parent": OptionalType(STRING),
     "generation": INT,
 }
-"""What a workflow may ask of its own run; all of it is in the first event of the history."""
+"""The fields of `self`. All of them come from the first event of the history."""
 
 
 class Workflow(Body):
-    """Checks one workflow; `unit` makes what is stored of it."""
+    """Checks one workflow. `units.unit_of` builds the stored unit from the result."""
 
     def __init__(
         self, node: ast.WorkflowDef, definitions: Definitions, diagnostics: Diagnostics
@@ -62,7 +62,7 @@ class Workflow(Body):
 
     # -------------------------------------------------------------- signals and updates
     def declare_mailboxes(self, statements: Sequence[ast.Stmt]) -> None:
-        """Enter the signals and updates of a workflow, wherever they are used."""
+        """Declare the workflow's signals and updates up front, so that any statement can use them."""
         for one in statements:
             match one:
                 case ast.SignalDef(_, name, _, ast.TypeRef() as record):
@@ -78,7 +78,7 @@ class Workflow(Body):
                     pass
 
     def mailbox(self, word: str, name: ast.Ident, params: Sequence[ast.Param]) -> None:
-        """Enter one signal or update with its fields; a second of the same name is reported."""
+        """Declare a signal or an update with its fields, and report a duplicate name."""
         for key in (f"signal {name.text}", f"update {name.text}"):
             if key in self.shapes:
                 first = Label(self.shapes[key].name.span, "first declared here")
@@ -90,7 +90,7 @@ class Workflow(Body):
             self.default(field)
 
     def carry(self, signal: ast.Ident, record: ast.TypeRef) -> None:
-        """Give a signal the fields of a record. Its senders notice no difference."""
+        """Make a record the payload of a signal. Senders pass its fields as they do for any signal."""
         kind = self.type_of(record)
         if (shape := self.shape(kind)) is not None:
             self.shapes[f"signal {signal.text}"] = Shape(signal, shape.fields)
@@ -100,12 +100,12 @@ class Workflow(Body):
         self.carried[signal.text] = kind
 
     def default(self, field: Field) -> list[Any]:
-        """Return the default of a field as the IR keeps it."""
+        """Return the IR of a field's default."""
         return [] if field.default is None else [encode_value(constants.default(self, field))]
 
     # -------------------------------------------------------------- queries
     def is_cell(self, name: ast.Ident, what: str) -> bool:
-        """Return whether a name is that of a checkpoint outside of loops; report it otherwise."""
+        """Return whether a name is a checkpoint outside loops and branches, and report an error if not."""
         if name.text in self.cells:
             return True
         label = did_you_mean(name.text, self.cells, "not a checkpoint outside of loops")
@@ -114,7 +114,7 @@ class Workflow(Body):
         return False
 
     def ask(self, statements: Sequence[ast.Stmt]) -> None:
-        """Check the queries: pure expressions of the input and the checkpoints that are found by their names."""
+        """Check the queries, which are pure expressions over the input and the top-level checkpoints."""
         seen: dict[str, ast.Ident] = {}
         for query in statements:
             if not isinstance(query, ast.QueryDef):
@@ -127,7 +127,7 @@ class Workflow(Body):
             seen.setdefault(name.text, name)
             kind = self.type_of(query.type)
             used: list[str] = []
-            with suppress(Enough):  # the second look reports what is wrong
+            with suppress(Enough):  # the second pass reports the errors
                 used, _ = self.asked(
                     query,
                     kind,
@@ -140,7 +140,7 @@ class Workflow(Body):
     def asked(
         self, query: ast.QueryDef, kind: Type, cells: list[str], diagnostics: Diagnostics
     ) -> tuple[list[str], Node]:
-        """Return which of the cells a query reads, and its IR over a frame of ``cells``."""
+        """Check a query in a frame of ``cells``. Returns the names that it reads, and its IR."""
         what = f"query {query.name.text}"
         hint = "a query reads the input, and checkpoints that stand outside of loops and branches"
         scope = Scope(diagnostics, what, hint)

@@ -1,6 +1,6 @@
-"""What an editor shows about a place in a file: what stands there, and what could.
+"""Hover, inlay hints and completion for a `.rwf` file.
 
-Pure: a text and an offset in, plain answers out; `lsp` speaks the protocol.
+The functions take a text and an offset and return plain values. `lsp` implements the protocol.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _STEPS: Final[dict[type, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A word that could stand here, what kind it is, and what to say about it."""
+    """A completion item: its text, its kind and a description."""
 
     text: str
     kind: str
@@ -52,7 +52,7 @@ class Offer:
 
 
 class Document:
-    """One text as an editor has it, read as far as it can be."""
+    """A file that is open in an editor, parsed and checked as far as its errors allow."""
 
     def __init__(self, path: str, text: str, load: Callable[[str], Source | None]) -> None:
         self.source = Source(path, text).clean()
@@ -64,21 +64,19 @@ class Document:
 
     @property
     def readable(self) -> bool:
-        """Return whether the text is of a size that is read at all."""
+        """Whether the text is within the parser's size limit."""
         return len(self.source.text) <= TEXT_BYTES_MAX
 
     def text(self, span: Span) -> str:
-        """Return a piece of the source on one line."""
+        """Return the source of a span, collapsed to one line."""
         return " ".join(self.source.text[span.start : span.end].split())
 
-    # -------------------------------------------------------------- what stands here
+    # -------------------------------------------------------------- hover and hints
     def hover(self, offset: int) -> tuple[str, Span] | None:
-        """Return what is to be said about an offset, as Markdown, and the word it is about."""
+        """Return the Markdown to show for an offset, and the span of the name that it describes."""
         one = None if self.index is None else self.index.at(offset)
         if one is None or (one.kind == "branch" and offset > one.span.end):
-            for (
-                each
-            ) in self.read.mentions:  # Of another file, of the language, or without a written type.
+            for each in self.read.mentions:  # An imported, built-in or inferred member.
                 name = each.name
                 if name.span.start <= offset <= name.span.end and name.text in each.among:
                     return (
@@ -92,7 +90,7 @@ class Document:
         return "\n\n".join(parts), where
 
     def signature(self, one: Symbol) -> str:
-        """Return the head of a definition, or the name of a value and its type."""
+        """Return the header of a definition, or the name and type of a variable."""
         node = one.node
         match one.kind:
             case "workflow":
@@ -110,7 +108,7 @@ class Document:
                 return f"{one.kind} {one.name}" + (f": {kind}" if kind else "")
 
     def hints(self) -> Iterator[tuple[int, str]]:
-        """Yield where a name ends whose type is not written, and that type."""
+        """Yield the offset and text of a type hint for each variable without an annotation."""
         for one in self.index.symbols if self.index else ():
             if (
                 one.span in self.read.types
@@ -120,7 +118,7 @@ class Document:
                 yield one.span.end, f": {self.read.types[one.span]}"
 
     def head(self, node: ast.WorkflowDef) -> str:
-        """Return a workflow without its body."""
+        """Return the header of a workflow, without its body."""
         ends = [one.span.end for one in (*node.params, node.result, *node.raises) if one]
         end = max(node.span.end, *ends) if node.block is None else node.block.span.start
         if node.block is None and node.result is None and not node.raises:
@@ -136,9 +134,9 @@ class Document:
             number -= 1
         return "\n".join(reversed(lines))
 
-    # -------------------------------------------------------------- what could stand here
+    # -------------------------------------------------------------- completion
     def offers(self, offset: int, known: Document | None = None) -> list[Offer]:
-        """Return what may be typed at ``offset``; names come from ``known``, read when all was well."""
+        """Return the completions at ``offset``. If this text does not parse, names come from ``known``."""
         if not self.readable:
             return []
         known = self if self.index is not None or known is None else known
@@ -171,20 +169,20 @@ class Document:
         return list({one.text: one for one in found}.values())
 
     def activities(self, prefix: str) -> Iterator[Offer]:
-        """Offer the activities whose names begin so, without that beginning."""
+        """Yield the activities whose names start with ``prefix``, with the prefix removed."""
         for one in self.index.symbols if self.index else ():
             if one.kind == "activity" and one.name.startswith(prefix):
                 yield Offer(one.name.removeprefix(prefix), "activity", self.signature(one))
 
     def members(self, start: int, end: int) -> list[Offer]:
-        """Return what may stand behind a dot: the checker gets a name there, and says where it looked for it."""
+        """Return the completions after a dot, by inserting a probe name and seeing where the checker looks it up."""
         head, tail = self.source.text[:start], re.sub(r"\A\w+", "", self.source.text[end:])
         line = head.rfind("\n") + 1
         rest = tail[tail.find("\n") :] if "\n" in tail else ""
         is_case = re.search(r"\b(?:[A-Z]\w*|outcome)\.\Z", head[line:])
         probe = "Zz_0" if is_case else "zz_0"
         path = re.sub(r".*[ ({,]", "", head[line:][-300:])
-        # As it stands, as the head of a block, and alone.
+        # Try the line as it is, as the header of a block, and reduced to the expression alone.
         for text in (
             head + probe + tail,
             f"{head}{probe} {{}}{tail}",
@@ -223,9 +221,9 @@ def _parser() -> Any:
 
 
 def _possible(before: str) -> tuple[list[str], bool, bool]:
-    """Return the words, and whether a name or a Name, that may follow a text.
+    """Return the keywords that may follow a text, and whether a lowercase or a capitalized name may.
 
-    After a mistake that is unknown: then every word may follow.
+    After a syntax error this is unknown, so everything is offered.
     """
     parser = _parser()
     reading = parser.parse_interactive(before, start="start")

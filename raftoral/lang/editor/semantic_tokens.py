@@ -1,8 +1,8 @@
-"""How an editor paints a text by its meaning: each word with what it stands for.
+"""Semantic highlighting: classifies each token by what it refers to.
 
-What the lexer sees is there for any text, also a broken one; what names stand for comes from the
-index of one that parses. Words and activities that make events are marked, so that an editor can let
-them stand out.
+Lexical tokens are available for any text, even an invalid one. Names are classified with the symbol index, which
+requires a text that parses. Keywords and activities that write events get a modifier, so that an editor can
+emphasize them.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ KINDS: Final = (
     "function", "type", "keyword", "comment", "string", "number", "operator",
 )  # fmt: skip
 MARKS: Final = ("declaration", "readonly", "documentation", "async")
-"""``async`` is the protocol's word for what makes an event."""
+"""The token modifiers. LSP's ``async`` is used for anything that writes an event."""
 
 
 class Painted(NamedTuple):
-    """A piece of one line: where it is, one of `KINDS`, some of `MARKS`."""
+    """A token within one line: its offsets, one of `KINDS`, and any of `MARKS`."""
 
     start: int
     end: int
@@ -60,13 +60,13 @@ _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 
 
 def painted(text: str, index: Index | None) -> list[Painted]:
-    """Return the pieces of a text in their order; they do not overlap, and each is on one line."""
+    """Return the tokens of a text in order. They do not overlap or span lines."""
     named = {} if index is None else dict(_named(index))
     found: list[Painted] = []
     end = 0
     for start, value, kind, marks in pieces(text):
         if start < end:
-            continue  # inside a name with dots
+            continue  # inside a dotted name
         if (name := named.get(start)) is not None:
             found.append(name)
             end = name.end

@@ -1,6 +1,6 @@
-"""What is called around a place in a text, and which of its parameters the place belongs to.
+"""Signature help: finds the call around an offset, and the parameter that is being typed.
 
-The place is found by words and brackets alone, since a call that is being written does not parse.
+It uses only words and brackets, because an unfinished call does not parse.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NAMED: Final = re.compile(r"\s*(\w+)\s*:")
 
 
 class Signature(NamedTuple):
-    """A head, its parameters as they stand in it, which of them is meant, and what it is."""
+    """A signature: its header, its parameters as written, the index of the active one, and its doc comment."""
 
     label: str
     parameters: tuple[str, ...]
@@ -34,9 +34,9 @@ class Signature(NamedTuple):
 
 
 def signatures(text: str, offset: int, known: Document) -> list[Signature]:
-    """Return what is called around a place in a text, in each version; nothing outside of a call.
+    """Return the signatures of the call around ``offset``, one per version, or [] outside a call.
 
-    ``known`` is the text when it last parsed: definitions come from there.
+    Definitions come from ``known``, the last version of the document that parsed.
     """
     quiet = quiet_text(text)[:offset]
     found = _opening(quiet)
@@ -55,7 +55,7 @@ def signatures(text: str, offset: int, known: Document) -> list[Signature]:
 
 
 def _opening(quiet: str) -> tuple[int, list[str]] | None:
-    """Return where the parenthesis opens that a text ends in, and the arguments since then."""
+    """Return the offset of the innermost unclosed parenthesis, and the arguments after it."""
     closed = 0
     ends = [len(quiet)]
     for at in range(len(quiet) - 1, -1, -1):
@@ -69,7 +69,7 @@ def _opening(quiet: str) -> tuple[int, list[str]] | None:
                 pairs = zip(ends[1:], ends, strict=False)
                 return at, [quiet[start + 1 : end] for start, end in pairs][::-1]
             case "[" | "{":
-                del ends[1:]  # what was seen is one argument, which is not whole
+                del ends[1:]  # everything seen so far is one unfinished argument
             case "," if not closed:
                 ends.append(at)
             case _:
@@ -78,7 +78,7 @@ def _opening(quiet: str) -> tuple[int, list[str]] | None:
 
 
 def _active(arguments: Sequence[str], names: Sequence[str]) -> int:
-    """Return the index of the last argument's parameter; the count of parameters if it has none."""
+    """Return the index of the last argument's parameter, or the parameter count if its name is unknown."""
     named = _NAMED.match(arguments[-1])
     if named is None:
         return len(arguments) - 1
@@ -86,7 +86,7 @@ def _active(arguments: Sequence[str], names: Sequence[str]) -> int:
 
 
 def _called(before: str, known: Document) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
-    """Yield head, parameters and comment of what the words in front of a parenthesis name."""
+    """Yield the header, parameters and doc comment of each callee that the text before a parenthesis names."""
     found = _CALLEE.search(before)
     if found is None or _DEFINED.search(before, 0, found.start()):
         return

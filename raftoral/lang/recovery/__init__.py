@@ -1,4 +1,4 @@
-"""Why a text is wrong. A guess is tested: the text is changed and read again, and only a change that helps is reported.
+"""Error recovery: guesses the cause of an error, applies the guess, and suggests it only if the source improves.
 
-`syntax` does that for a text that does not parse, `meaning` for the reports of the checker. Correct texts load none of it.
+`syntax` handles syntax errors, and `meaning` handles the checker's diagnostics. Valid source triggers neither.
 """

@@ -1,7 +1,7 @@
-"""What the checker says of a text whose syntax was corrected, as reports about the text that was written.
+"""Uses the checker's diagnostics for a source whose syntax errors were repaired.
 
-It serves twice: a correction that does not check is withdrawn, and mistakes of names and types are shown
-in the same round as those of syntax. Corrections keep the numbers of lines.
+They serve two purposes. A repair that does not type-check is withdrawn, and name and type errors are mapped back
+to the original source, so that they appear together with the syntax errors. Repairs preserve line numbers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Source
 
 _LOCAL: Final = frozenset({"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"})
-"""Errors that depend only on the names in their own line, not on the statements around it."""
+"""Errors that depend only on the names in their own line, not on the surrounding statements."""
 _DEFINITION: Final = re.compile(rf"(?:{'|'.join(ITEMS)})\b")
 _WORD: Final = re.compile(r"[A-Za-z_]\w*")
 
@@ -38,10 +38,11 @@ def _is_complete(guess: Guess) -> bool:
 def refuted(
     guesses: Mapping[int, Sequence[Guess]], mended: Source, errors: Sequence[Diagnostic]
 ) -> set[int]:
-    """Return the lines whose correction does not check.
+    """Return the lines whose repair does not type-check.
 
-    A known habit may leave a second mistake that has a fix of its own. A token that merely lets the text
-    parse may not. A safe correction has one meaning, so it holds whatever else is wrong in its line.
+    The rewrite of a known habit may leave a second error, if that error has its own fix. A token that merely
+    makes the source parse may not. A safe repair is unambiguous, so it is kept whatever else is wrong in its
+    line.
     """
     found = set()
     for one in errors:
@@ -64,7 +65,7 @@ def independent(
     mended: Source,
     errors: Sequence[Diagnostic],
 ) -> Iterator[Diagnostic]:
-    """Yield the errors that no uncertain correction can have caused, with their places in ``written``."""
+    """Yield the errors that no uncertain repair can have caused, with their spans mapped to ``written``."""
     unsure = {line: own for line, own in guesses.items() if not all(map(_is_complete, own))}
     before, after = written.text.split("\n"), mended.text.split("\n")
     if len(before) != len(after):
@@ -78,7 +79,7 @@ def independent(
         home = homes[line - 1]
         in_block = home != line - 1 and before[home].startswith(("workflow", "fn", "test"))
         if not in_block or any(each.code in ("RWF0002", "RWF0004") for each in own):
-            return  # A declaration or the nesting is in doubt, and so everything is.
+            return  # A declaration or the nesting is uncertain, which could cause any error.
         lost |= {
             line - 1,
             *(n for n, one in enumerate(homes) if one == home and before[n] != after[n]),
@@ -93,7 +94,7 @@ def independent(
 
 
 def _moved(one: Diagnostic, written: Source, mended: Source) -> Iterator[Diagnostic]:
-    """Yield the report for the written text, without what concerns a piece that only a correction has."""
+    """Map a diagnostic to the original source, dropping labels and fixes that refer to repaired text."""
 
     def place(span: Span) -> Span | None:
         start, end = (_offset(each, written, mended) for each in span)

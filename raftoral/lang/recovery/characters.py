@@ -1,4 +1,4 @@
-"""Characters with which no word begins: what is said about them, and what was meant."""
+"""Diagnoses characters that cannot start a token, including Unicode look-alikes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 
 def look_alike(character: str) -> tuple[str, str]:
-    """Return what to say about a character that no word begins with."""
+    """Return the message and label for a character that cannot start a token."""
     message = f"unreadable character {character!r}"
     if character.isascii():
         return message, "no word or sign begins here"
@@ -29,4 +29,4 @@ _ALIKE: Final = {
     "T": "ТΤ", "X": "ХΧ", "Y": "Υ", "Z": "Ζ", "-": "–—−‐‑", '"': "“”„«»", "'": "‘’′", "*": "×",
     "/": "÷", "!=": "≠", "<=": "≤", ">=": "≥", "->": "→",
 }  # fmt: skip
-"""Letters and signs of other alphabets that are typed or pasted by mistake."""
+"""Unicode characters that are easily typed or pasted in place of the ASCII key."""

@@ -1,4 +1,4 @@
-"""An example of each form of the language, for the reports that cannot say what was meant."""
+"""An example of each construct of the language, shown when a syntax error has no suggested fix."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ _FIRST: Final = re.compile(r"(?:^|[{}] *)(?:else +)?(\w+)\b(?! *[:=.])")
 
 
 def form_at(quiet: str, offset: int) -> str:
-    """Return how the clause, the statement or the definition at an offset is written; empty if there is none."""
+    """Return help with an example of the clause, statement or definition at an offset, or "" if there is none."""
     start, _ = line_at(quiet, offset)
     head = quiet[max(start, offset - 300) : offset]
     words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]

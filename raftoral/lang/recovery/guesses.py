@@ -1,4 +1,4 @@
-"""What may have been meant where a text does not parse, the most likely first. `syntax` finds out which guess is right."""
+"""Generates candidate repairs for a syntax error, most likely first. `syntax` tests them and picks one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftoral.lang.recovery.scanner import Scanner, Token
 
 GAP: Final = "_0_"
-"""Is in each token that stands for one which only the author knows."""
+"""Marks a placeholder token in a repair, for a value that the author must supply."""
 _GAPS: Final = {"NAME": GAP, "UNAME": f"A{GAP}", "INT": f"1{GAP}0", "STRING": f'"{GAP}"'}
 
 _TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
@@ -71,10 +71,11 @@ _HOLDS: Final = {
 
 
 class Guess(NamedTuple):
-    """What to say, and the change that would cure it, if there is one.
+    """A diagnosis of a syntax error, with the edits that would repair it, if any.
 
-    It ``is_sure`` if it is right even though the program has other errors, and ``is_whole`` if the changed line is all that it takes.
-    It ``is_wild`` if it gives some program, but hardly the one that was meant. That only serves to read on.
+    - ``is_sure``: it is trusted even if the program has other errors.
+    - ``is_whole``: the edited line is the complete fix.
+    - ``is_wild``: it makes the source parse, but is unlikely to be what was meant. It only lets parsing continue.
     """
 
     code: str
@@ -91,12 +92,12 @@ class Guess(NamedTuple):
 
     @property
     def is_habit(self) -> bool:
-        """Whether it has the same cause wherever it stands."""
+        """Whether it is a habit from another language, which has the same cause wherever it occurs."""
         return self.code == "RWF0005"
 
     @staticmethod
     def shown(line: str) -> str:
-        """Return a changed line for people."""
+        """Format a repaired line for display, with ``...`` for its placeholders."""
         return re.sub(rf'["A1]?{GAP}["0]?', "...", line)
 
 
@@ -105,7 +106,7 @@ def _edit(start: int, end: int, new: str) -> tuple[Edit, ...]:
 
 
 class UnexpectedToken:
-    """The token at ``at`` cannot follow ``tokens``."""
+    """A syntax error: the token at offset ``at`` cannot follow ``tokens``."""
 
     def __init__(self, scanner: Scanner, text: str, tokens: list[Token], at: int) -> None:
         self._scanner, self._text, self._tokens, self.at = scanner, text, tokens, at
@@ -117,7 +118,7 @@ class UnexpectedToken:
             (span, text[slice(*span)], behind, scanner.accepted(behind))
             for span, behind in zip(spans, reversed(tokens), strict=False)
         ]
-        """The wrong token and those before it: place, text, the token before, and what could follow that."""
+        """The bad token and those before it, each as (span, text, previous token, tokens accepted there)."""
         self._open: list[int] = []
         for one in tokens:
             if one.kind in ("LPAR", "LSQB", "LBRACE"):
@@ -132,14 +133,14 @@ class UnexpectedToken:
         return offset >= len(self.quiet) or line_at(self.quiet, offset)[0] == offset
 
     def _end_of_deeper(self, offset: int) -> int:
-        """Return where the last of the lines ends that follow a line, and are indented deeper."""
+        """Return the end of the line at ``offset`` together with the more deeply indented lines that follow it."""
         end = line_at(self.quiet, offset)[1]
         deeper = re.compile(rf"(?:\s*\n[ \t]{{{self._indent(offset) + 1},}}+\S(?:[^\n]*\S)?)*+")
         return deeper.match(self.quiet, end).end()  # type: ignore[union-attr]
 
-    # -------------------------------------------------------------- known forms
+    # -------------------------------------------------------------- known patterns
     def habits(self) -> Iterator[Guess]:
-        """Yield what is known from other languages, and what stands in the wrong place."""
+        """Yield guesses for syntax from other languages, and for constructs in the wrong context."""
         if self._text.count('"""') % 2 and 0 <= self.at - (start := self._text.rfind('"""')) < 3:
             span, edits = (
                 Span(start, start + 3),
@@ -200,7 +201,7 @@ class UnexpectedToken:
         yield from self._misplaced()
 
     def _indented_block(self, line: int) -> Iterator[Guess]:
-        """A block that begins with a colon or a word, or with nothing, and ends with its indentation."""
+        """Yield repairs for an indented block that starts with a colon, a keyword or nothing instead of a brace."""
         code = self.quiet[line : line_at(self.quiet, line)[1]]
         if len(code) > LINE_MAX:
             return
@@ -246,7 +247,7 @@ class UnexpectedToken:
             )
 
     def _match_as_value(self, line: int) -> Iterator[Guess]:
-        """What takes the value of a `match` moves into each of its cases."""
+        """Yield a repair for `match` used as an expression: move the `return`, `give` or assignment into each case."""
         head = re.compile(r"(return |give |\w+ = )match .*\{$", re.MULTILINE).match(
             self.quiet, line
         )
@@ -302,9 +303,9 @@ class UnexpectedToken:
                 if word in STATEMENTS and kind in accepted:
                     yield Guess("RWF0005", says, span, help=help_)
 
-    # -------------------------------------------------------------- small changes
+    # -------------------------------------------------------------- typos
     def slips(self) -> Iterator[Guess]:
-        """Yield changes of one token, or one bracket."""
+        """Yield repairs that change a single token or bracket."""
         yield from self._open_text()
         for span, word, _, accepted in self._near[:4]:
             meant = (
@@ -371,7 +372,7 @@ class UnexpectedToken:
                     )
 
     def _braces(self) -> Iterator[Guess]:
-        """A missing or extra ``}`` shows only much later. The indentation says where it is."""
+        """Locate a missing or extra ``}`` by the indentation, because the parser detects it only much later."""
         surplus = self.quiet.count("{") - self.quiet.count("}")
         opened: list[tuple[int, int]] = []
         end = indent = 0
@@ -446,7 +447,7 @@ class UnexpectedToken:
                     yield self._closed(opening, one.end)
 
     def _unfinished(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
-        """Something is missing that only the author knows."""
+        """Yield guesses for a missing name, type or value that the author must supply."""
         last, at = self._text[behind.start : behind.end], Span(behind.start, behind.end)
         if not (
             self._is_first(span.start)
@@ -454,7 +455,7 @@ class UnexpectedToken:
             or self._text[slice(*span)] in CLAUSES
         ):
             return
-        if {"let", "}"} <= accepted:  # The statement is whole.
+        if {"let", "}"} <= accepted:  # The statement is complete.
             return
         for sign, what in (
             (" =", "a value"),
@@ -555,9 +556,9 @@ class UnexpectedToken:
                 "RWF0001", says, span, _edit(*span, space + new), is_whole=True, is_wild=is_wild
             )
 
-    # -------------------------------------------------------------- if nothing helps
+    # -------------------------------------------------------------- fallbacks
     def unexpected(self) -> Guess:
-        """Return what the parser knows: what it met, and what it expected."""
+        """Return a plain diagnosis: the token that the parser found, and what it expected."""
         span, word, last, accepted = self._near[0]
         if (
             self._is_first(self.at)
@@ -585,7 +586,9 @@ class UnexpectedToken:
             says, label = look_alike(word[0])
             return Guess("RWF0002", says, Span(self.at, self.at + 1), label=label)
         if accepted == {"="} and "let" in self._near[1][3]:
-            span, word, _, accepted = self._near[1]  # Read as the name in an assignment.
+            span, word, _, accepted = self._near[
+                1
+            ]  # The previous word was parsed as an assignment target.
         return Guess(
             "RWF0001",
             f"unexpected `{word:.30}`" if word else "the text ends too early",
@@ -597,7 +600,7 @@ class UnexpectedToken:
         return _edit(start, end, re.sub(".", " ", self._text[start:end]))
 
     def cuts(self) -> Iterator[tuple[Edit, ...]]:
-        """Yield ways to leave out the statement, the one around it, and so on up to its definition."""
+        """Yield edits that blank out the statement, then each enclosing statement, up to the definition."""
         for anchor in dict.fromkeys([self.at, self._last.start]):
             start, deepest = anchor, self._indent(anchor) + 1
             while deepest and start >= 0:
@@ -618,7 +621,7 @@ class UnexpectedToken:
 
 
 def _choices(accepted: set[str]) -> list[str]:
-    """Return the signs and words that are worth a try. Where a field may stand, every word is a name."""
+    """Return the symbols and keywords to try. Where a field may start, keywords are names and are skipped."""
     words = (
         []
         if {"let", "workflow"} <= accepted
@@ -640,7 +643,9 @@ def _expected(accepted: set[str]) -> str:
     ):
         if needed <= accepted:
             return f"expected {what}"
-    if "+" in accepted:  # Behind a whole value any operator may follow; say what ends it.
+    if (
+        "+" in accepted
+    ):  # Any operator may follow a complete value, so list only the tokens that end it.
         accepted = accepted & {"{", "}", ")", "]", ",", "else", "then", "in"}
     names = sorted(
         {HUMAN.get(each, f"`{each}`") for each in accepted - {"UNAME" * ("NAME" in accepted)}}

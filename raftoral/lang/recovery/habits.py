@@ -1,7 +1,8 @@
-"""What people write who know other languages, or who confuse two of our own forms, and what that is here.
+"""Patterns for syntax from other languages and for commonly confused constructs, with their `.rwf` rewrites.
 
-A pattern is searched in one line without its indentation and comment; the insides of texts are ``_``. It may be wide,
-because its rewrite counts only if the text is better for it. ``…`` in a rewrite is a value that only the author knows.
+A pattern is searched for in one line, without its indentation and comment, and with the contents of strings
+replaced by ``_``. Patterns may be broad, because a rewrite is suggested only if it improves the source. ``…`` in
+a rewrite is a placeholder for a value that the author must supply.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Habit(NamedTuple):
-    """``says`` and ``rewrite`` may name groups. A rewrite is ``safe`` if nothing else can have been meant."""
+    """A pattern with its message and rewrite, which may refer to its groups. A ``safe`` rewrite is unambiguous."""
 
     pattern: str
     says: str
@@ -27,7 +28,7 @@ class Habit(NamedTuple):
 
 
 class Found(NamedTuple):
-    """A habit from ``start`` to ``end`` of a text, and what stands there instead."""
+    """A match of a habit from ``start`` to ``end``, with its replacement in ``new``."""
 
     start: int
     end: int
@@ -38,7 +39,7 @@ class Found(NamedTuple):
 
 
 def masked(text: str) -> str:
-    """Return a text of the same length whose comments are blank, and whose strings have no signs."""
+    """Replace comments with spaces and the contents of strings with ``_``, keeping all offsets."""
 
     def mask(found: re.Match[str]) -> str:
         one = found[0]
@@ -50,14 +51,14 @@ def masked(text: str) -> str:
 
 
 def line_at(quiet: str, offset: int) -> tuple[int, int]:
-    """Return where the code of a line begins and ends."""
+    """Return the start and end of the code in the line at ``offset``, without surrounding whitespace."""
     start, end = quiet.rfind("\n", 0, offset) + 1, quiet.find("\n", offset)
     line = quiet[start : end if end >= 0 else None].rstrip()
     return start + len(line) - len(line.lstrip()), start + len(line)
 
 
 def found_in(habits: Sequence[Habit], text: str, quiet: str, offset: int) -> Iterator[Found]:
-    """Yield the habits in the line of an offset, in their order; ``quiet`` is the `masked` text."""
+    """Yield the matches of ``habits``, in order, in the line at ``offset``. ``quiet`` is the `masked` text."""
     start, end = line_at(quiet, offset)
     for one in habits if end - start <= LINE_MAX else ():
         for found in re.finditer(one.pattern, quiet[start:end]):
@@ -112,7 +113,7 @@ def _changed(name: str, sign: str, value: str) -> str:
 LINE_MAX: Final = 200
 _S: Final = r"(?:^|(?<=\{ ))"
 _E: Final = r"(?= *;?(?: *\}(?: +\})*)?$)"
-"""Where a statement begins and ends."""
+"""Patterns for the start and the end of a statement."""
 _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
 _BIND: Final = _S + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
@@ -136,7 +137,7 @@ _BRANCHES: Final = "`parallel { branch a { ... } branch b { ... } }`"
 
 # fmt: off
 SYNTAX: Final = (
-    # Comments, texts and numbers
+    # Comments, strings and numbers
     Habit(r"(?:^|(?<= ))(?://+|--) ?(.*)", _COMMENT, r"# \1"),
     Habit(r"/\*+ *(.*?) *\*/$", _COMMENT, r"# \1", safe=True),
     Habit(r'\bf(?=")', "every text takes values in braces, without an `f`", "", safe=True),
@@ -156,7 +157,7 @@ SYNTAX: Final = (
     Habit(r"(?<=\d),(?=\d{3}(?!\d))", "digits are grouped by `_`", "_"),
     Habit(r"(?<=\d),(?=\d\d?(?!\d))", "a decimal has a point, not a comma", "."),
     Habit(rf"\b({_CLAUSES})(?=\d)", r"a blank is missing behind `\1`", r"\1 "),
-    # Loops and choices
+    # Loops and conditionals
     Habit(r"\b(on|raises|catch) *[\[(]([\w, ]*,[\w, ]*|\w+(?=\]))[\])]", "errors are listed without parentheses or brackets", r"\1 \2"),
     Habit(_S + r"for +(?!.*(?:\bin\b|[;:]))([^{]*[<>=][^{]*?) *\{", "a loop with a condition is `while`, and has a bound", r"while \1 max … {"),
     Habit(r"\bin +([\w.]*\w)\.\.([\w.]+)", "a loop counts with `range`", r"in range(\1, \2)"),

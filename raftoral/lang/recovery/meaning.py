@@ -1,4 +1,4 @@
-"""Improves the reports of the checker by trying fixes: one that fails is not offered, and what one cures is one report."""
+"""Improves the checker's diagnostics by testing fixes: drops those that fail, and merges errors with one fix."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _UNKNOWN: Final = ("RWF0201", "RWF0203")
 RENAMED_MAX: Final = 6
 STEPS_MAX: Final = 3
-"""How many fixes of one line may follow each other for one report."""
+"""The most fixes that are chained in one line for one diagnostic."""
 
 
 def taught(
@@ -30,16 +30,19 @@ def taught(
     symbols: Sequence[Symbol],
     reports_of: Callable[[str], Sequence[Diagnostic] | None],
 ) -> Iterator[Diagnostic]:
-    """Yield the reports for a source. ``reports_of`` checks another text; None if that does not parse, or no time is left."""
+    """Yield the improved diagnostics of a source.
+
+    ``reports_of`` checks a candidate text. It returns None if the text does not parse or the budget is used up.
+    """
     left = [one for one in reports if one.severity == "error"]
-    left.sort(key=lambda one: (one.span.start, one.code == "RWF0121"))  # The other one says more.
+    left.sort(key=lambda one: (one.span.start, one.code == "RWF0121"))  # RWF0121 is less specific.
     yield from (one for one in reports if one.severity != "error")
     known = {_key(source, one) for one in reports if _counts(one)}
     judge, quiet = _Judge(source, known, symbols, reports_of), masked(source.text)
     while left:
         one = left.pop(0)
         best, cured = judge.best(one, quiet)
-        # One declaration mends all uses of a name; each `self` has to be mended in its place.
+        # One declaration fixes all uses of an undefined name, but each `self` needs its own fix.
         is_undeclared = source.text[one.span.start : one.span.end] != "self"
         same = [
             each
@@ -54,13 +57,13 @@ def taught(
 
 
 def _counts(one: Diagnostic) -> bool:
-    """Return whether a fix must not cause this: an error, or an operation that always fails."""
+    """Return whether a diagnostic disqualifies a fix that causes it: an error, or an always-fails warning."""
     return one.severity == "error" or one.code == "RWF0508"
 
 
 @node
 class _Judge:
-    """Tries fixes on a source, whose mistakes are ``known``."""
+    """Tests fixes on a source. ``known`` holds the keys of its existing errors."""
 
     source: Source
     known: set[object]
@@ -68,7 +71,7 @@ class _Judge:
     reports_of: Callable[[str], Sequence[Diagnostic] | None]
 
     def best(self, one: Diagnostic, quiet: str) -> tuple[Diagnostic, set[object]]:
-        """Return the report with the fix that cures the most and causes nothing, and what that cures."""
+        """Return the diagnostic with the fix that resolves the most errors and adds none, and the errors resolved."""
         best = changed(one, label=str(one.label), fixes=()) if one.fixes else one
         cured: set[object] = set()
         halfway = []
@@ -92,7 +95,7 @@ class _Judge:
         return best, cured
 
     def _after(self, fix: Fix) -> dict[object, Diagnostic] | None:
-        """Return what is wrong after a fix, by keys that count the lines as they were."""
+        """Return the errors that remain after a fix, keyed by original line number and message."""
         other = Source("", applied(self.source.text, [fix])[0])
         if (reports := self.reports_of(other.text)) is None:
             return None
@@ -105,7 +108,7 @@ class _Judge:
         return found
 
     def _completed(self, one: Diagnostic, fix: Fix, steps: int) -> Fix | None:
-        """Return a fix together with those of the mistakes that it uncovers in its line; None if some stay."""
+        """Combine a fix with fixes for the errors that it uncovers in its line. Returns None if any remain."""
         after = self._after(fix)
         if after is None or _key(self.source, one) in after:
             return None
@@ -130,7 +133,7 @@ class _Judge:
 
 
 def _conversions(source: Source, one: Diagnostic) -> Iterator[Fix]:
-    """Yield what makes a value of the type that is wanted from the one that is there."""
+    """Yield fixes that convert a value to the expected type."""
     types = re.search(r" is ([\w<>, ]+)\??, not ([\w<>, ]+)$", one.message)
     value = source.text[slice(*one.span)]
     if one.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
@@ -151,7 +154,7 @@ def _conversions(source: Source, one: Diagnostic) -> Iterator[Fix]:
 
 
 def _step_before(source: Source, one: Diagnostic) -> Iterator[Fix]:
-    """Yield the fix that makes a step of a `now()` in an expression."""
+    """Yield the fix that moves a `now()` out of an expression into its own step."""
     number = source.place(one.span.start)[0]
     line, start = source.line(number), one.span.start
     indent = line[: len(line) - len(line.lstrip())]
@@ -172,7 +175,7 @@ def _key(source: Source, one: Diagnostic) -> object:
 
 
 def _literals(one: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Habit]:
-    """Yield how a literal gets a type that the report names."""
+    """Yield rewrites that give a literal the type that the diagnostic mentions."""
     said = f"{one.message} {one.label}"
     for code in re.findall(r"money<(\w+)>", said)[:1]:
         yield Habit(r"(?<![\w.])\d[\d.]*+(?!\w)", "an amount ends in its currency", rf"\0{code}")
@@ -195,7 +198,7 @@ def _literals(one: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Habit]:
 def _tries(
     source: Source, quiet: str, one: Diagnostic, symbols: Sequence[Symbol]
 ) -> Iterator[tuple[Diagnostic, Fix]]:
-    """Yield changes, each with the report to give if it works."""
+    """Yield candidate fixes, each with the diagnostic to report if it works."""
     yield from ((changed(one, fixes=(fix,)), fix) for fix in _step_before(source, one))
     for each in symbols if "another name" in one.message else ():
         if each.span == one.span:
@@ -203,7 +206,9 @@ def _tries(
             fix = Fix(f"call it `{each.name}_`", edits)
             yield changed(one, fixes=(fix,)), fix
     habits = []
-    if quiet[one.span.start : one.span.start + 1] == "_":  # The hole of a text holds code.
+    if (
+        quiet[one.span.start : one.span.start + 1] == "_"
+    ):  # Unmask a string interpolation, which is code.
         start, end = (
             source.text.rfind("{", 0, one.span.start),
             source.text.find("}", one.span.start) + 1,
@@ -232,7 +237,7 @@ def _tries(
     ):
         fix = Fix("declare it with `var`", (Edit(Span(at - 4, at - 1), "var"),))
         yield changed(one, fixes=(fix,)), fix
-    # The mistake may be in a declaration: one that nothing uses.
+    # The typo may be in a declaration instead, which would then be unused.
     name = re.match(r"[\w.]*", source.text[slice(*one.span)])[0]  # type: ignore[index]
     unused = [
         each

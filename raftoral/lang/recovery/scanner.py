@@ -1,6 +1,6 @@
-"""Reads a text by the parser's tables without building anything, and can go on from any earlier token.
+"""A recognizer that runs the parser's tables without building a tree, and can resume from any earlier token.
 
-It is stricter than the grammar in one way: the word that begins a statement never completes the line above.
+It is stricter than the grammar in one respect: a keyword that starts a statement never continues the line above.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from lark import Lark
 
 Stack: TypeAlias = "tuple[int, Any]"
-"""A state, and the stack below it."""
+"""A parser stack as a linked list: the top state and the rest."""
 
 CLOSE: Final = "\ue000"
-"""Stands for a ``}`` that belongs on a line of its own, so that the numbers of lines stay."""
+"""Placeholder for an inserted ``}`` that belongs on its own line, so that line numbers do not change."""
 
 ITEMS: Final = (
     "import",
@@ -48,7 +48,7 @@ _BLANK: Final = re.compile(r"(?:[ \t\r\n]+|#[^\n]*)*+")
 
 
 class Token(NamedTuple):
-    """A token, and the parser's stack behind it."""
+    """A token, with the parser's stack after it."""
 
     start: int
     end: int
@@ -57,7 +57,7 @@ class Token(NamedTuple):
 
 
 class Scanner:
-    """``work`` counts the tokens that it has read."""
+    """Recognizes tokens with the parser's tables. ``work`` counts the tokens read so far."""
 
     def __init__(self, parser: Lark) -> None:
         frontend: Any = parser.parser
@@ -69,7 +69,7 @@ class Scanner:
         self.work = 0
 
     def shifted(self, stack: Stack, kind: str) -> Stack | None:
-        """Return the stack behind a token; None if it cannot stand there."""
+        """Return the stack after shifting a token, or None if the token is not valid here."""
         while entry := self._states[stack[0]].get(kind):
             action, rule = entry
             if action is Shift:
@@ -82,12 +82,12 @@ class Scanner:
         return None
 
     def accepted(self, behind: Token) -> set[str]:
-        """Return what may follow a token: the text of words and signs, the name of other terminals."""
+        """Return the terminals that may follow a token: keywords and symbols by their text, others by name."""
         kinds = (kind for kind in self._states[behind.stack[0]] if kind.isupper())
         return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(behind.stack, kind)}
 
     def read(self, text: str, tokens: list[Token]) -> int | None:
-        """Add the tokens behind the last one; return where the first stands that does not fit, None if all do."""
+        """Scan on from the last of ``tokens``, appending to them. Returns the offset of the first error, or None."""
         whole, (_, end, _, stack) = TextSlice.cast_from(text), tokens[-1]
         while True:
             self.work += 1
@@ -106,5 +106,5 @@ class Scanner:
 
 
 def before(tokens: list[Token], offset: int) -> int:
-    """Return the number of the last token that a change at an offset cannot touch."""
+    """Return the index of the last token that an edit at ``offset`` cannot affect."""
     return max(0, bisect_left(tokens, offset, key=lambda one: one.end) - 1)

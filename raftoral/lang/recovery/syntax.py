@@ -1,7 +1,7 @@
-"""Why a text does not parse: one report for each cause, with the line as it should be.
+"""Diagnoses syntax errors: one diagnostic per cause, with the corrected line.
 
-At a mistake it tries the changes that `guesses` has, and goes on with the changed text. So what follows is read as it was
-meant. No change adds or removes a line. If none helps, the statement is left out.
+At each error it tries the repairs from `guesses` and continues with the repaired text, so that the rest is parsed
+as the author intended. No repair adds or removes a line. If none works, the statement is skipped.
 
 Source: Burke and Fisher, "A practical method for LR and LL syntactic error diagnosis and recovery", 1987.
 """
@@ -25,29 +25,30 @@ if TYPE_CHECKING:
 
 MISTAKES_MAX: Final = 60
 WORK_MAX: Final = 150_000
-"""How many tokens are read for guesses; after that the first mistake is only named."""
+"""The most tokens to scan while testing repairs. After that, the current error is reported without one."""
 JUDGED_MAX: Final = 8
 
 
 @dataclass(slots=True)
 class _Lesson:
-    """The mistakes of one line: where the first stands in the author's text, and what was guessed for each."""
+    """The syntax errors in one line: the span of the first in the original source, and the guess for each."""
 
     line: int
     span: Span
     other: Span | None
     guesses: list[Guess]
     written: str = ""
-    """The line after its guesses, whatever is left out later."""
+    """The line after its repairs, even if it is blanked out later."""
     others: dict[int, str] = field(default_factory=dict)
-    """The other lines that its guesses change, by number."""
+    """The other lines that its repairs change, by line number."""
 
 
 class Explanation:
-    """``reports`` say what is wrong with a text, if anything is; ``text`` is what was probably meant.
+    """The diagnosis of a source: ``reports`` holds its syntax errors, and ``text`` the repaired source.
 
-    ``judge`` returns the lines with other errors in a text that parses, if it can, to choose between guesses.
-    That works for the last mistake only. So a caller checks `text`, and asks again with the lines that were ``refuted``.
+    ``judge`` is used to choose between repairs. It returns the lines with other errors in a text, or None if it
+    cannot check the text. That works only for the last syntax error, because the text must parse. The caller
+    therefore checks `text`, and tries again with the lines whose repairs were ``refuted``.
     """
 
     def __init__(
@@ -76,12 +77,12 @@ class Explanation:
         self.reports = [*map(self._report, same.values())]
 
     def guesses(self) -> dict[int, list[Guess]]:
-        """Return what was guessed, by line."""
+        """Return the chosen guesses by line number."""
         return {each.line: each.guesses for each in self._lessons}
 
-    # -------------------------------------------------------------- choosing
+    # -------------------------------------------------------------- choosing a repair
     def _mend(self, mistake: UnexpectedToken) -> bool:
-        """Note the best guess and change the text; return whether reading can go on."""
+        """Record the best guess and apply it. Returns whether parsing can continue."""
         self._scanner.work += len(self._text) // 20
         guess = self._best(mistake)
         self._note(guess)
@@ -93,7 +94,7 @@ class Explanation:
         return self._scanner.work < WORK_MAX
 
     def _cut(self, mistake: UnexpectedToken) -> tuple[Edit, ...]:
-        """Return the least to leave out: whole brackets, behind which nothing is wrong or a new statement begins."""
+        """Return the smallest cut with balanced brackets after which the source is valid or a new statement starts."""
         size, cuts = len(self._text), [*mistake.cuts()]
         for each in cuts:
             gone, at = mistake.quiet[slice(*each[0].span)], size - self._left(each)
@@ -105,7 +106,7 @@ class Explanation:
         return min(cuts, key=self._left, default=())
 
     def _left(self, edits: tuple[Edit, ...]) -> int:
-        """Return how much of the text is left at the next mistake after a change; -1 if there is none."""
+        """Return the number of characters after the next error once ``edits`` are applied, or -1 if it parses."""
         if self._scanner.work > WORK_MAX:
             return len(self._text)
         text = _changed(self._text, edits)
@@ -113,7 +114,7 @@ class Explanation:
         return -1 if at is None else len(text) - at
 
     def _best(self, mistake: UnexpectedToken) -> Guess:
-        """A habit has to get past the mistake, and any other guess past its line."""
+        """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
         size, habits = len(self._text), [*mistake.habits()]
         known = [
             (left, each)
@@ -131,7 +132,7 @@ class Explanation:
         ]
         tried = [each for each in known + tried if each[0] < rest]
         advice = next((each for each in habits if not each.edits), None)
-        # Leaving out a word often gives a program, but not the one that was meant.
+        # Deleting a word often yields a valid program, but not the intended one.
         whole = [each for left, each in tried if left < 0 and (each.is_sure or advice is None)]
         whole.sort(key=lambda each: each.is_wild)
         right = self._judged(whole)
@@ -139,7 +140,7 @@ class Explanation:
             return right
         if known:
             left, best = min(known, key=lambda each: each[0])
-            # If it parses, the checker has objected to its line.
+            # If the repaired text parses, the checker must have rejected this line.
             doubted = (
                 best._replace(is_whole=False)
                 if best.safe
@@ -164,7 +165,7 @@ class Explanation:
         )
 
     def _judged(self, guesses: list[Guess]) -> Guess | None:
-        """Return the first guess with which the program has no error; or else none in the changed line."""
+        """Return the first guess that leaves no errors, or else the best that leaves none in its own line."""
         fair: list[tuple[int, Guess]] = []
         for each in guesses[:JUDGED_MAX]:
             text = _changed(self._text, each.edits).replace(CLOSE, "}")
@@ -188,7 +189,7 @@ class Explanation:
 
         line = now.place(guess.span.start)[0]
         last = self._lessons[-1] if self._lessons else None
-        # What has no explanation, just behind something that was left out, follows from that.
+        # An unexplained error directly after skipped code is a follow-on error.
         follows = (
             last is not None
             and not last.guesses[-1].edits
@@ -207,7 +208,7 @@ class Explanation:
                 self._lessons[-1].others[number] = then.line(number)
 
     def _report(self, lessons: list[_Lesson]) -> Diagnostic:
-        """Return one report for lines with the same cause."""
+        """Build one diagnostic for lines whose errors have the same cause."""
         lesson = lessons[0]
         first, guesses = lesson.guesses[0], [each for one in lessons for each in one.guesses]
         notes = [

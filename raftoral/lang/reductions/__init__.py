@@ -1,1 +1,1 @@
-"""Reductions of the parser to nodes of `ast`: one method a rule, its children in the rule's order."""
+"""The parser's reductions, which build `ast` nodes. Each grammar rule has a method that receives its children."""

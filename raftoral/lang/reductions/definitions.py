@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Definitions(Statements):
-    """One method a rule; ``c`` are its children."""
+    """One method per grammar rule. ``c`` is the list of the rule's children."""
 
     def start(self, c: list[Any]) -> ast.File:
         return ast.File(tuple(c))

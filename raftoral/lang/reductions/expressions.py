@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Expressions(Transformer[Any, Any]):
-    """One method a rule; ``c`` are its children."""
+    """One method per grammar rule. ``c`` is the list of the rule's children."""
 
     def single_expr(self, c: list[Any]) -> Any:
         return c[0]
@@ -58,7 +58,7 @@ class Expressions(Transformer[Any, Any]):
     def neg(self, c: list[Any]) -> ast.Unary:
         return ast.Unary(span(c[0], c[1]), "-", c[1])
 
-    # parts and calls
+    # members, subscripts and calls
     def member(self, c: list[Any]) -> ast.Member:
         return ast.Member(span(c[0], c[1]), c[0], ident(c[1]), optional=False)
 

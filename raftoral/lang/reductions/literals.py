@@ -1,7 +1,7 @@
-"""Numbers and texts: their values, and what is wrong with them.
+"""Parses and validates number and string literals.
 
-What the grammar cannot say (a number too large, an unknown escape, a hole in a text) is reported
-and replaced by something harmless.
+Errors that the grammar cannot detect (a number that is too large, an unknown escape, an invalid interpolation)
+are reported, and a harmless value is substituted.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _NOT_VALUES: Final = frozenset({"true", "false", "none", "not", "if", "decode"})
 
 
 def whole(token: Token) -> int:
-    """Return the value of an integer; 0 after a report."""
+    """Return the value of an integer literal. Reports one that is too large and returns 0."""
     text = token.value.replace("_", "")
     if len(text) > 19 or int(text) > INT_MAX:
         report("RWF0008", "this number does not fit into 64 bit", at(token), "too large")
@@ -36,7 +36,7 @@ def whole(token: Token) -> int:
 
 
 def exact(text: str, span: Span) -> Decimal:
-    """Return the value of a decimal; 0 after a report."""
+    """Return the value of a decimal literal. Reports one with too many digits and returns 0."""
     text = text.replace("_", "")
     if len(text.replace(".", "").lstrip("0")) > EXACT.prec:
         report("RWF0008", f"a decimal has at most {EXACT.prec} digits", span, "too long")
@@ -45,12 +45,12 @@ def exact(text: str, span: Span) -> Decimal:
 
 
 def percent(token: Token) -> int:
-    """Return the number in front of the sign; more than four digits are as wrong as four."""
+    """Return the number before the `%`, cut to four digits, which is already out of range."""
     return int(token.value[:-1][:4])
 
 
 def plain(span: Span, start: int, end: int) -> str:
-    """Return a text that must be fixed: a title, a path, a key; empty after a report."""
+    """Return a string that must not be interpolated, such as a title or a path, or "" if an error was reported."""
     found = text(span, start, end)
     if isinstance(found, ast.Literal):
         return str(found.value)
@@ -59,7 +59,7 @@ def plain(span: Span, start: int, end: int) -> str:
 
 
 def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
-    """Return the text between two offsets of the source, its escapes and holes resolved."""
+    """Parse the string contents between two source offsets, resolving escapes and interpolations."""
     raw = reading.get().text[start:end]
     if not raw.isascii() and not unicodedata.is_normalized("NFC", raw):
         message = "this text has characters that are not in their composed form (NFC)"
@@ -123,7 +123,7 @@ def _hole(hole: str, start: int, end: int) -> ast.Expr:
 
 
 def _path(hole: str, start: int) -> ast.Expr:
-    """Return ``a.b.c`` without asking the parser."""
+    """Parse ``a.b.c`` directly, without invoking the parser."""
     words = hole.split(".")
     end = start + len(words[0])
     value: ast.Expr = ast.Name(Span(start, end), words[0])

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @node
 class _Part:
-    """A word of a retry with what it says; `retry` itself has the number of attempts and the parts behind it."""
+    """A retry option with its value. For `retry` itself, the value is the attempt count and the options after it."""
 
     span: Span
     word: str
@@ -27,12 +27,12 @@ class _Part:
 
 
 class Statements(Expressions):
-    """One method a rule; ``c`` are its children."""
+    """One method per grammar rule. ``c`` is the list of the rule's children."""
 
     def block(self, c: list[Any]) -> ast.Block:
         return ast.Block(span(c[0], c[-1]), tuple(c[1:-1]))
 
-    # values and leaving
+    # bindings and jumps
     def let_stmt(self, c: list[Any]) -> ast.Let:
         return ast.Let(span(c[0], c[5]), ident(c[1]), c[3], c[5], c[0].value == "var")
 
@@ -159,7 +159,7 @@ class Statements(Expressions):
         name = literals.plain(where, where.start + 1, where.end - 1)
         return ast.Limit(span(c[0], last(c)), name, c[3])
 
-    # what a workflow declares in its body
+    # declarations in a workflow's body
     def signal_def(self, c: list[Any]) -> ast.SignalDef:
         if c[2] == ":":
             return ast.SignalDef(span(c[0], c[3]), ident(c[1]), (), c[3])
@@ -171,7 +171,7 @@ class Statements(Expressions):
     def update_def(self, c: list[Any]) -> ast.UpdateDef:
         return ast.UpdateDef(span(c[0], last(c)), ident(c[1]), c[3], c[6])
 
-    # choosing and repeating
+    # conditionals and loops
     def if_stmt(self, c: list[Any]) -> ast.If:
         otherwise = c[-1]
         body = [x for x in c[:-2] if type(x) is not Token]
@@ -235,7 +235,7 @@ class Statements(Expressions):
 
 
 def _options(c: list[Any]) -> dict[str, Any]:
-    """Return what stands behind each of some words, which may come in any order."""
+    """Return the value after each keyword in a list of options, which may be in any order."""
     found: dict[str, Any] = {}
     rest = iter(c)
     for word in rest:
@@ -254,7 +254,7 @@ def _bounds(get: Any) -> tuple[Any, Any, Any, Any]:
 
 
 def _clauses(c: list[Any]) -> tuple[ast.Clause, ...]:
-    """Return the clauses of a step, with the parts of its retry together."""
+    """Return the clauses of a step, with all retry options merged into its `retry`."""
     apart = [one for one in c if type(one) is _Part and one.word != "retry"]
     found = tuple(
         retry_of(one, apart) if type(one) is _Part else one for one in c if one not in apart
@@ -266,7 +266,7 @@ def _clauses(c: list[Any]) -> tuple[ast.Clause, ...]:
 
 
 def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
-    """Return a retry with the parts that follow it, and with those that stand ``apart``."""
+    """Build a retry from the options that follow it, and from those written elsewhere (``apart``)."""
     attempts, parts = retry.value
     found: dict[str, Any] = {}
     for one in (*parts, *apart):

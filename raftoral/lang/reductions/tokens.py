@@ -1,4 +1,4 @@
-"""Spans and names from tokens, and where to report what the grammar cannot say."""
+"""Helpers for the reductions: spans and identifiers from tokens, and error reporting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @node
 class Reading:
-    """What the reductions need beside their tokens; ``hole`` parses a piece of the text."""
+    """The context that reductions need besides their tokens. ``hole`` parses an interpolated expression."""
 
     text: str
     diagnostics: Diagnostics
@@ -28,11 +28,11 @@ class Reading:
 
 
 reading: Final[ContextVar[Reading]] = ContextVar("reading")
-"""The source that is being parsed right now."""
+"""The context of the source that is currently being parsed."""
 
 
 def span(first: Any, last: Any) -> Span:
-    """Return the span from one piece to another; a piece is a token or a node."""
+    """Return the span from ``first`` to ``last``, each of which is a token or a node."""
     start: int = first.start_pos if type(first) is Token else first.span[0]  # type: ignore[assignment]
     end: int = last.end_pos if type(last) is Token else last.span[1]  # type: ignore[assignment]
     return Span(start, end)
@@ -44,27 +44,27 @@ def at(token: Token) -> Span:
 
 
 def ident(token: Token) -> Ident:
-    """Return a token as a name."""
+    """Convert a token to an identifier."""
     return Ident(Span(token.start_pos, token.end_pos), token.value)  # type: ignore[arg-type]
 
 
 def maybe(token: Token | None) -> Ident | None:
-    """Return a token that may be missing as a name."""
+    """Convert an optional token to an identifier."""
     return None if token is None else ident(token)
 
 
 def dotted(tokens: list[Token]) -> Ident:
-    """Return names with dots between them as one."""
+    """Join name tokens into one dotted identifier."""
     if len(tokens) == 1:
         return ident(tokens[0])
     return Ident(span(tokens[0], tokens[-1]), ".".join(token.value for token in tokens))
 
 
 def last(children: list[Any]) -> Any:
-    """Return the last child that is there."""
+    """Return the last child that is not None."""
     return next(child for child in reversed(children) if child is not None)
 
 
 def report(code: str, message: str, where: Span, label: str = "") -> None:
-    """Add an error to those of the source that is being parsed."""
+    """Report an error in the source that is being parsed."""
     reading.get().diagnostics.error(code, message, where, label)
